@@ -1,6 +1,6 @@
 # Upgrades a cluster to the release of `halfmoon_package`, or takes it back to an earlier one. Nodes restart
-# one after the other. If nodes of the two releases cannot talk with each other, all nodes stop for a moment
-# instead.
+# one after the other. If the new nodes cannot join the running ones, all nodes have to stop for a moment. That
+# needs `-e upgrade_full_stop=true`.
 - name: Check everything before anything changes
   hosts: halfmoon
   become: true
@@ -43,12 +43,25 @@
       changed_when: false
       when: not ansible_check_mode and halfmoon_installed != halfmoon_version
 
-    # The nodes of two releases can talk with each other if they have a lane version in common.
+    # A new node can join if it speaks the cluster's lane version, and one that the other nodes speak.
     - name: Decide whether all nodes have to stop
       ansible.builtin.set_fact:
-        halfmoon_full_stop: "{{ upgrade_versions | length == 2 and upgrade_versions[0] | intersect(upgrade_versions[1]) | length == 0 }}"
+        halfmoon_full_stop: >-
+          {{ upgrade_versions | length == 2 and (upgrade_versions[0] | intersect(upgrade_versions[1]) | length == 0
+          or upgrade_active not in upgrade_versions[1]) }}
       vars:
         upgrade_versions: "{{ upgrade_lanes.stdout_lines | default([]) | map('split', ', ') }}"
+        upgrade_active: "halfmoon-lanes-{{ (upgrade_listed.stdout | from_json).lane_version | default(0) }}"
+
+    - name: Refuse to stop all nodes without being told
+      ansible.builtin.assert:
+        quiet: true
+        that: not halfmoon_full_stop or (upgrade_full_stop | default(false) | bool)
+        fail_msg: >-
+          Nodes of {{ halfmoon_version }} cannot join this cluster, which uses lane version
+          {{ (upgrade_listed.stdout | from_json).lane_version | default(0) }}. Nothing has changed. To upgrade with all
+          nodes stopped for a moment, add `-e upgrade_full_stop=true`. A cluster cannot go back to a release that
+          lacks its lane version.
 
     - name: Refuse to upgrade only some nodes, if they could not talk with the others
       ansible.builtin.assert:

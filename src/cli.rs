@@ -77,7 +77,6 @@ pub(crate) enum Command {
     ///
     /// Stop all nodes first, because nodes with certificates do not talk to nodes that have none. Afterwards,
     /// a node that other machines can reach needs --tls-dir to start, and an engine also needs --tokens.
-    /// Nodes of release 0.1.0 do not start any more.
     Protect(Protect),
     /// Make certificates for nodes and users.
     #[command(subcommand)]

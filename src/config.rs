@@ -224,22 +224,9 @@ fn read(path: &Path, must_exist: bool) -> anyhow::Result<Option<Values>> {
 
 /// Decodes a file as editors write it: in UTF-8, or in UTF-16 with a byte-order mark.
 fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).context(
-            "it has the byte-order mark of UTF-16 and is not valid UTF-16; save it as UTF-8",
-        )
-    };
-
-    match bytes {
-        [0xef, 0xbb, 0xbf, text @ ..] => decode(text),
-        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        text => {
-            let text = std::str::from_utf8(text).context("it is not UTF-8; save it as UTF-8")?;
-            Ok(text.to_owned())
-        }
-    }
+    let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    anyhow::ensure!(!has_errors, "it is not valid {}; save it as UTF-8", encoding.name());
+    Ok(text.into_owned())
 }
 
 /// Reads the settings from a file's text. Each value is checked in the same way as its flag.
@@ -505,7 +492,7 @@ mod tests {
                    durability = \"memory-quorum\"\nsegment_mib = 4\nlog_table_mib = 9\n\
                    transport = \"tcp\"\npolling = \"busy\"\nmetrics_dir = \"m\"\n\
                    rdma_service_level = 3\nrdma_traffic_class = 104\n\
-                   drain_s = 0\nworker_memory_mib = 700\nlane_version = 3\n\
+                   drain_s = 0\nworker_memory_mib = 700\nlane_version = 12\n\
                    sandbox = \"off\"\nsandbox_read = \"/a,/b\"\nsandbox_write = \"/c\"\n\
                    keep_results_s = 60\ncollect = false\n\
                    role = \"Storage\"\nnode = 1\nlisten = \"127.0.0.1:1\"\n\

@@ -9,10 +9,8 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::SystemTime;
 
 use anyhow::Context as _;
-use chrono::{DateTime, Utc};
 use halfmoon_cluster::output::{note, print, show};
 use halfmoon_cluster::{paths, private};
 use halfmoon_meta::machine;
@@ -66,7 +64,7 @@ pub(crate) fn local_provenance(load: String) -> Provenance {
     Provenance {
         version: format!("halfmoon {}", env!("CARGO_PKG_VERSION")),
         profile: env!("BUILD_PROFILE"),
-        date: DateTime::<Utc>::from(SystemTime::now()).format("%Y-%m-%d %H:%M UTC").to_string(),
+        date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         host: format!("{}, all roles on it", machine::describe()),
         transport: "of this machine".to_owned(),
         carried: None,

@@ -4,11 +4,15 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use procfs::{CurrentSI as _, KernelStats};
+
 /// A benchmark warns if steal time is at least this share of all processor time, in percent.
 const WARN_FROM_PERCENT: u64 = 2;
 
-/// A tick of the clock in which Linux reports processor time.
-pub(crate) const TICK_MS: u64 = 10;
+/// The length of so many ticks of the clock in which Linux reports processor time.
+pub(crate) fn time_of(ticks: u64) -> Duration {
+    Duration::from_millis(ticks * 1000 / procfs::ticks_per_second())
+}
 
 /// The time when this process has begun to measure.
 static BEGAN: LazyLock<Option<ProcessorTime>> = LazyLock::new(ProcessorTime::now);
@@ -36,21 +40,16 @@ impl ProcessorTime {
     /// Asks the kernel. `None` if it does not say.
     #[must_use]
     pub fn now() -> Option<Self> {
-        Self::parse(&std::fs::read_to_string("/proc/stat").ok()?)
-    }
-
-    /// Parses `/proc/stat`. Its first eight numbers add up to the total, and the eighth is the steal time.
-    fn parse(stat: &str) -> Option<Self> {
-        let numbers = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
-        let ticks: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
-        let [_, _, _, idle, waiting, _, _, stolen] = ticks[..] else { return None };
-        Some(Self { total: ticks.iter().sum(), idle: idle + waiting, stolen })
+        let time = KernelStats::current().ok()?.total;
+        let (idle, stolen) = (time.idle + time.iowait?, time.steal?);
+        let busy = time.user + time.nice + time.system + time.irq? + time.softirq?;
+        Some(Self { total: busy + idle + stolen, idle, stolen })
     }
 
     /// The time for which all processors together have worked between this moment and `later`.
     pub(crate) fn busy_until(self, later: Self) -> Duration {
         let busy = |time: Self| time.total - time.idle - time.stolen;
-        Duration::from_millis(busy(later).saturating_sub(busy(self)) * TICK_MS)
+        time_of(busy(later).saturating_sub(busy(self)))
     }
 
     /// A warning for the user, if much time was stolen between this moment and `later`.
@@ -72,10 +71,7 @@ mod tests {
     use super::*;
 
     fn time(idle: u64, stolen: u64) -> ProcessorTime {
-        // The last two numbers are the time of guests, which the first two include already.
-        let stat =
-            format!("cpu  500 0 300 {idle} 7 0 9 {stolen} 400 0\ncpu0 1 2 3 4 5 6 7 8 9 0\n");
-        ProcessorTime::parse(&stat).unwrap()
+        ProcessorTime { total: 800 + idle + stolen, idle, stolen }
     }
 
     #[test]
@@ -90,13 +86,7 @@ mod tests {
 
     #[test]
     fn time_that_was_idle_or_stolen_is_not_busy() {
-        let later = ProcessorTime::parse("cpu  502 0 301 90 70 0 9 50 400 0").unwrap();
+        let later = ProcessorTime { total: 803 + 90 + 50, idle: 90, stolen: 50 };
         assert_eq!(time(0, 0).busy_until(later), Duration::from_millis(30));
-    }
-
-    #[test]
-    fn a_kernel_that_reports_no_steal_time_gives_no_figure() {
-        assert_eq!(ProcessorTime::parse("cpu  500 0 300 900\n"), None);
-        assert_eq!(ProcessorTime::parse(""), None);
     }
 }

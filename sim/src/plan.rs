@@ -370,8 +370,8 @@ impl Plan {
         Self::without_upgrade(scenario, seed).with_upgrade(seed)
     }
 
-    /// Draws the lane version at the start. Users come from the last releases, and upgrade under load. So a
-    /// third of the runs begin with one of the two versions before the newest, and leave it among the faults.
+    /// Draws the lane version at the start. Users come from the last release, and upgrade under load. So a
+    /// third of the runs begin with its version, and leave it among the faults.
     fn with_upgrade(self, seed: u64) -> Self {
         if self.lasting_faults.is_some() || self.odd_setting.is_some() {
             return Self { upgrade: Upgrade::NONE, ..self };
@@ -385,8 +385,7 @@ impl Plan {
             };
         }
 
-        let is_two_back = self.features.is_empty() && random.chance(500_000);
-        let from = Versions::OURS.newest() - 1 - u16::from(is_two_back);
+        let from = Versions::OURS.oldest();
         let at_ns = self.settle_ns + random.below(self.faults_ns);
         let meta_poll_ns = self.meta_poll_ns.min(self.faults_ns / 10);
         Self { upgrade: Upgrade { from, at_ns }, meta_poll_ns, ..self }

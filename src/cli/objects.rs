@@ -139,7 +139,7 @@ pub(crate) struct FileLayout {
     #[arg(long)]
     pub(crate) decimal_point: bool,
 
-    /// The encoding, such as windows-1252 [default: UTF-8 or UTF-16].
+    /// The encoding, such as windows-1252 [default: UTF-8, or what a byte order mark says].
     #[arg(long, value_name = "NAME")]
     pub(crate) encoding: Option<String>,
 }

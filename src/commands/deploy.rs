@@ -7,9 +7,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use halfmoon_api::functions::{DeployQuery, Deployment, KeptVersion, RollbackQuery, Versions};
-use halfmoon_api::{Error, NotSent, Request};
-use halfmoon_workers::bundles::Runtimes;
-use halfmoon_workers::manifest_reader;
+use halfmoon_api::{Error, Request};
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
 use crate::client::{print_answer, send, wait_for_start};
@@ -39,29 +37,17 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         replace: options.replace,
         forget_env: options.forget_env,
     };
-    let request = Request::deploy(binary.clone(), &query).program(&program_name(&options.binary));
+    let request = Request::deploy(binary, &query).program(&program_name(&options.binary));
     let request = options.env.iter().map(String::as_str).fold(request, Request::env);
     if options.check {
         return check::run(&options.target, &request.check());
     }
-    let send_to = |version| {
-        print_answer(&options.target, request.clone().needs_lane_version(version), describe)
-    };
-
-    // An engine of this release refuses what it cannot take. An earlier one gets only what it knows.
-    let mut sent = send_to(halfmoon_wire::Versions::OURS.newest());
-    if sent.as_ref().is_err_and(is_too_old) {
-        sent = send_to(lane_version_for(&binary, options)?);
-    }
-
-    match sent {
+    match print_answer(&options.target, request, describe) {
         Ok(()) => {
             mention_older_calls(&options.target, options.namespace.as_deref().unwrap_or("default"));
             Ok(ExitCode::SUCCESS)
         }
-        Err(error)
-            if is_too_old(&error) || matches!(error.downcast_ref(), Some(Error::Answered(_))) =>
-        {
+        Err(error) if matches!(error.downcast_ref(), Some(Error::Answered(_))) => {
             anyhow::bail!("{} is not deployed: {error}", options.binary.display())
         }
         Err(error) => Err(error),
@@ -92,26 +78,6 @@ pub(crate) fn program_name(path: &Path) -> String {
     // A path such as `.` does not have the name.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
-}
-
-fn is_too_old(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(Error::NotSent(NotSent::TooOld { .. })))
-}
-
-/// The lane version that the declarations of a program need.
-fn lane_version_for(program: &[u8], options: &Deploy) -> anyhow::Result<u16> {
-    let runtimes = Runtimes(python::runtime_of(options.python.as_deref()).into_iter().collect());
-    let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
-    let version =
-        manifest_reader::lane_version_for(program, &options.env, &runtimes, scratch.path());
-    version.map_err(|why| {
-        anyhow::anyhow!(
-            "{} is not deployed: the engines are of an earlier release, and would skip what they do not \
-             know. This machine cannot tell what the program declares: {why}. Finish the upgrade, or deploy \
-             with the command of the engines' release",
-            options.binary.display()
-        )
-    })
 }
 
 pub(crate) fn rollback(options: &Rollback) -> anyhow::Result<ExitCode> {

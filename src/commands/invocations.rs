@@ -203,7 +203,7 @@ fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
             lines.extend(history::describe(&parsed));
             shown.insert("history".to_owned(), to_raw_value(&history)?);
         }
-        // The token may only call functions, or the address takes only calls, or the engine is older.
+        // The token may only call functions, or the address takes only calls.
         Err(error)
             if matches!(code_of(&error), Some(ErrorCode::Forbidden | ErrorCode::NoSuchPath)) => {}
         Err(error) => lines.push(format!("steps: not known: {}", with_causes(&error))),

@@ -4,6 +4,9 @@
 //! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several
 //! parts, and large values in kept segments. From version 6 on, they have packed results. From version 7
 //! on, there are patches, and programs in C and C++. `formats/write.sh` makes them.
+//!
+//! Engines decline the programs before version 7, so the tests deploy today's builds in their place. For the
+//! bundles, `ffi/python/tests/test_formats.py` does that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +21,7 @@ use halfmoon_cluster::http::Reply;
 use crate::backup::restore;
 use crate::books;
 use crate::sleepers::run;
-use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
+use crate::support::{Dev, Scratch, block_on, example, halfmoon, post, skip, text};
 use crate::tables::{set_protocol, until_protocol_is};
 use crate::waiting::until;
 
@@ -55,6 +58,42 @@ async fn answer(dev: &Dev, function: &str, input: &str, key: Option<&str>) -> St
     text(&reply.body)
 }
 
+/// The first version whose programs still run.
+const FIRST_THAT_RUNS: u32 = 7;
+/// The first version whose journals have the inputs of calls.
+const FIRST_WITH_INPUTS: u32 = 5;
+
+/// Checks that the tables are there, and that calls wait. Then deploys the programs again.
+async fn replace_programs(dev: &Dev, version: u32) {
+    for table in ["reads_free", "writes_free"] {
+        let length =
+            |key| halfmoon(&["table", "get", table, key, "--server", &dev.server()]).stdout.len();
+        assert!(length("small") > 0 && length("large") > length("small"), "{table}");
+    }
+    let is_declined =
+        async || text(&call(dev, "count", "visits", None).await.body).contains("build it again");
+    until("a refusal", is_declined).await;
+    let status = async || Client::from(dev.engines[0]).send(&Request::status()).await.unwrap();
+    let names_sdk = |problem: &String| problem.contains(&format!("rust 0.{version}.0"));
+    until("the SDK in the status", async || status().await.problems.iter().any(names_sdk)).await;
+
+    dev.deploy(&example("each_kind"));
+    if version >= 3 {
+        run(dev, &["deploy", &example("each_wait"), "--namespace", "waits", "--replace"]);
+    }
+}
+
+/// Lets the calls go on that are parked, because nothing says which inputs their callees have got.
+async fn accept_inputs(dev: &Dev, version: u32) {
+    let query = ListQuery { states: vec![State::Parked], ..ListQuery::default() };
+    let parked = Client::from(dev.engines[0]).send(&Request::invocations(&query)).await.unwrap();
+    for call in parked.invocations {
+        let error = call.error.unwrap();
+        assert!(version < FIRST_WITH_INPUTS && error.contains("not known any more"), "{error}");
+        run(dev, &["invocations", "resume", &call.id, "--accept-inputs"]);
+    }
+}
+
 /// Names that the old cluster has stored, and their state in both tables. `gone` was deleted again.
 const STORED: [(&str, &str); 3] = [("small", "whole"), ("large", "whole"), ("gone", "none")];
 
@@ -72,7 +111,7 @@ async fn check(dev: &Dev, visits: u32) {
 fn check_format(version: u32) {
     let scratch = Scratch::new();
     let Some(root) = unpack(version, &scratch) else { return };
-    check_cluster(version, &root);
+    check_cluster(version, &root, version < FIRST_THAT_RUNS);
 }
 
 /// The keys and values of a table, as texts.
@@ -84,7 +123,13 @@ async fn objects(dev: &Dev, table: &str) -> BTreeMap<String, String> {
 
 /// Lets the sleepers of a namespace end. Each must go on with the UUIDs that it drew under the old release.
 /// `calls` has the function and the key of each, and `total` is the number of their UUIDs.
-async fn check_sleepers(dev: &Dev, namespace: &str, calls: &[(&str, &str)], total: usize) {
+async fn check_sleepers(
+    dev: &Dev,
+    version: u32,
+    namespace: &str,
+    calls: &[(&str, &str)],
+    total: usize,
+) {
     let table = format!("{namespace}/drawn");
     let old = objects(dev, &table).await;
     assert!(old.contains_key("early/before") && !old.contains_key("order/callee"), "{old:?}");
@@ -94,7 +139,11 @@ async fn check_sleepers(dev: &Dev, namespace: &str, calls: &[(&str, &str)], tota
     for (function, key) in calls {
         let request = Request::invocation_by_key(&format!("{namespace}.{function}"), key);
         let progress = async || Client::from(dev.engines[0]).send(&request).await.unwrap().progress;
-        until(key, async || matches!(progress().await, Progress::Finished { .. })).await;
+        until(key, async || {
+            accept_inputs(dev, version).await;
+            matches!(progress().await, Progress::Finished { .. })
+        })
+        .await;
         let ended = progress().await;
         let Progress::Finished { end: Ok(Output::Json(result)), .. } = ended else {
             panic!("{key} has ended as {ended:?}");
@@ -122,14 +171,17 @@ async fn check_schedule(dev: &Dev) {
     run(dev, &["undeploy", "waits.beat"]);
 }
 
-async fn check_waits(dev: &Dev) {
+async fn check_waits(dev: &Dev, version: u32) {
     let calls =
         [("order", "order"), ("draw", "delayed"), ("stuck", "suspended"), ("stuck", "running")];
-    check_sleepers(dev, "waits", &calls, 12).await;
+    check_sleepers(dev, version, "waits", &calls, 12).await;
     check_schedule(dev).await;
 
+    if version < FIRST_THAT_RUNS {
+        return;
+    }
     if Command::new("python3.11").arg("-V").output().is_ok_and(|output| output.status.success()) {
-        check_sleepers(dev, "python", &calls[..1], 6).await;
+        check_sleepers(dev, version, "python", &calls[..1], 6).await;
     } else {
         skip("formats, the bundle", "it needs python3.11");
     }
@@ -180,19 +232,22 @@ async fn check_native_programs(dev: &Dev, restarts: u64) {
 }
 
 /// Checks the cluster in the folder `data` of an archive.
-fn check_cluster(version: u32, root: &Path) {
+fn check_cluster(version: u32, root: &Path, needs_programs: bool) {
     let data = root.join("data");
     // `formats/write.sh` has counted three visits itself, and one in a detached root.
     for visits in [4, 5] {
         let dev = start(&data);
         block_on(async {
+            if needs_programs && visits == 4 {
+                replace_programs(&dev, version).await;
+            }
             // The unfinished call goes on, with the random numbers that it had.
             if let Ok(until) = std::fs::read_to_string(root.join("until")) {
                 assert_eq!(answer(&dev, "draw", until.trim(), Some("order-3")).await, "same");
             }
             check(&dev, visits).await;
             if version >= 3 && visits == 4 {
-                check_waits(&dev).await;
+                check_waits(&dev, version).await;
             }
             if version >= 4 && visits == 4 {
                 check_books(&dev).await;
@@ -316,9 +371,12 @@ fn check_backup(version: u32) {
     // The backup was made before this object was deleted.
     let dev = start(&data);
     block_on(async {
+        if version < FIRST_THAT_RUNS {
+            replace_programs(&dev, version).await;
+        }
         assert_eq!(answer(&dev, "look", "gone", None).await, "whole whole");
         answer(&dev, "forget", "gone", None).await;
     });
     assert!(dev.stop());
-    check_cluster(version, &root);
+    check_cluster(version, &root, false);
 }

@@ -31,7 +31,6 @@ mod metadata;
 mod mongo;
 mod native;
 mod objects;
-mod older_engine;
 mod orders;
 mod page;
 mod pinning;

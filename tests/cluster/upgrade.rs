@@ -2,7 +2,7 @@
 //! requests.
 //!
 //! The old nodes run the program of this release, and are told to use an earlier lane version
-//! (`--lane-version`). If `HALFMOON_BEFORE` names the program of an earlier release, they run that instead.
+//! (`--lane-version`). If `HALFMOON_BEFORE` names the program of the last release, they run that instead.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use halfmoon_cluster::http::{Call, Client, Reply, RequestError};
 use halfmoon_meta::{FileStore, MetaStore, cluster, nodes};
-use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{NodeId, Role, Versions};
 use hyper::Method;
 use rustix::process::{Signal, kill_process};
@@ -28,6 +27,9 @@ use crate::support::{
     Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, post, process, text,
 };
 use crate::waiting::{until, until_changed};
+
+/// The lane version of the last release.
+const OLD: u16 = Versions::OURS.oldest();
 
 /// All nodes, in the order in which they are restarted.
 const NODES: [(Role, u32); 8] = [
@@ -47,7 +49,7 @@ const CLIENTS: [u32; 3] = [21, 22, 23];
 /// A pause between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// The same for the client of the book. Before lane version 11, each of its orders stores 4 MiB.
+/// The same for the client of the book.
 const PAUSE_OF_BOOK: Duration = Duration::from_millis(250);
 /// So many orders change more than a record repeats.
 const ORDERS_OF_STORED_PATCH: usize = 60;
@@ -237,20 +239,18 @@ struct Cluster {
     meta: String,
     store: FileStore,
     scratch: Scratch,
-    /// The lane version with which the nodes have begun.
-    old: u16,
 }
 
 impl Cluster {
-    fn start(old: u16) -> Self {
+    fn start() -> Self {
         let scratch = Scratch::new();
         let meta = scratch.path("meta").to_str().unwrap().to_owned();
         let founded = halfmoon(&["found", "--meta", &meta, "--without-authentication"]);
         assert!(founded.status.success());
 
-        let running = NODES.map(|node| (node, Node::start(&scratch, node, Some(old)))).into();
+        let running = NODES.map(|node| (node, Node::start(&scratch, node, Some(OLD)))).into();
         until_all_are_up(&meta);
-        let cluster = Self { running, store: FileStore::open(&meta).unwrap(), meta, scratch, old };
+        let cluster = Self { running, store: FileStore::open(&meta).unwrap(), meta, scratch };
         cluster.run(&["deploy", *HALFMOON]);
         cluster
     }
@@ -273,11 +273,8 @@ impl Cluster {
 
     /// Restarts each node with this release. `end` ends its old process.
     fn upgrade(&mut self, restarts: &Restarts, end: fn(Node)) {
-        let newest = Versions::OURS.newest();
-        // The nodes of an earlier release agree on the newest version that they speak.
-        let while_old = 0..std::env::var_os("HALFMOON_BEFORE").map_or(self.old + 1, |_| newest);
         for (index, node) in NODES.iter().enumerate() {
-            assert!(while_old.contains(&self.version_in_use()), "only {index} nodes are new");
+            assert_eq!(self.version_in_use(), OLD, "only {index} nodes are new");
             let (role, number) = *node;
             if role == Role::Engine {
                 restarts.restarting.store(number, Ordering::SeqCst);
@@ -288,7 +285,7 @@ impl Cluster {
             until_all_are_up(&self.meta);
             restarts.restarting.store(0, Ordering::SeqCst);
         }
-        self.until_version(newest);
+        self.until_version(Versions::OURS.newest());
     }
 
     /// Starts a node with this release, and waits until it has replaced the entry of its last process.
@@ -342,14 +339,13 @@ impl Cluster {
 
 #[test]
 fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
-    let oldest = Versions::OURS.oldest();
-    let mut cluster = Cluster::start(oldest);
+    let mut cluster = Cluster::start();
     cluster.upgrade_under_load(Node::stop, |_, _| ());
 
     // A new node that is told to use the old version is refused now.
     let late = Command::new(*HALFMOON)
         .args(["run", "--role", "engine", "--node", "24", "--meta", &cluster.meta])
-        .args(["--lane-version", &oldest.to_string(), "--data-dir"])
+        .args(["--lane-version", &OLD.to_string(), "--data-dir"])
         .arg(cluster.scratch.path("late"))
         .output()
         .unwrap();
@@ -360,6 +356,45 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
         "{}",
         text(&late.stderr)
     );
+}
+
+/// Gives the cluster's record the lane version of 0.7.0.
+fn make_older(store: &dyn MetaStore) {
+    let found = store.get("cluster").unwrap().unwrap();
+    let mut record: Value = serde_json::from_slice(&found.value).unwrap();
+    record["lane_version"] = (OLD - 1).into();
+    let expected = halfmoon_meta::Expected::of(Some(&found));
+    store.compare_and_set("cluster", expected, record.to_string().as_bytes()).unwrap();
+}
+
+#[test]
+fn an_older_cluster_is_upgraded_only_with_all_nodes_stopped() {
+    let mut cluster = Cluster::start();
+    let order = ["invoke", "order", r#"{"id":"a"}"#, "--key", "a"];
+    let answer = cluster.run(&order);
+    // The node that goes on is a standby or a sequencer without a quorum. It does not mend the record.
+    cluster.running.retain(|node, _| *node == (Role::Sequencer, 11));
+    make_older(&cluster.store);
+
+    let directory = cluster.scratch.path("storage-1");
+    let files =
+        || Command::new("ls").args(["-lR", "--full-time"]).arg(&directory).output().unwrap();
+    let before = files();
+    let mut refused = Node::start(&cluster.scratch, NODES[0], None);
+    assert_eq!(refused.0.wait().unwrap().code(), Some(65));
+    let log = std::fs::read_to_string(directory.with_extension("log")).unwrap();
+    assert!(log.contains("sequencer 11 still runs") && log.contains("stop all nodes"), "{log}");
+    assert_eq!((files(), cluster.version_in_use()), (before, OLD - 1));
+
+    // A node is killed as soon as it has raised the version. The others begin together.
+    cluster.running.clear();
+    let first = Node::start(&cluster.scratch, NODES[0], None);
+    cluster.until_version(OLD);
+    drop(first);
+    cluster.running.extend(NODES.map(|node| (node, Node::start(&cluster.scratch, node, None))));
+    until_all_are_up(&cluster.meta);
+    assert_eq!(cluster.run(&order), answer);
+    cluster.until_version(Versions::OURS.newest());
 }
 
 fn engines(store: &dyn MetaStore) -> Vec<SocketAddr> {
@@ -379,9 +414,10 @@ async fn enter(number: u64, engines: impl Fn() -> Vec<SocketAddr>) {
 }
 
 /// Kills each old node in turn, while a book of 4 MiB gets orders. It goes on as patches afterwards.
-fn upgrade_a_book(old: u16) {
-    let mut cluster = Cluster::start(old);
-    cluster.until_version(old);
+#[test]
+fn a_book_equals_its_model_after_an_upgrade_from_the_last_release_with_kills() {
+    let mut cluster = Cluster::start();
+    cluster.until_version(OLD);
     cluster.run(&["deploy", &example("order_book"), "--namespace", "books"]);
     cluster.run(&["invoke", "books.open", &json!(BOOK).to_string()]);
 
@@ -431,14 +467,4 @@ fn upgrade_a_book(old: u16) {
     let restored = Dev::start(&data);
     let export = halfmoon(&["table", "export", "books/books", "--server", &restored.server()]);
     books::assert_export(&text(&export.stdout), orders + 1);
-}
-
-#[test]
-fn a_book_equals_its_model_after_an_upgrade_from_the_last_release_with_kills() {
-    upgrade_a_book(Versions::OURS.newest() - 1);
-}
-
-#[test]
-fn a_book_equals_its_model_after_an_upgrade_from_a_release_without_patches() {
-    upgrade_a_book(PATCHES - 1);
 }

@@ -5,12 +5,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use halfmoon_meta::{FileStore, cluster, disks};
-use halfmoon_wire::{NodeId, Role};
+use halfmoon_wire::NodeId;
 use serde_json::{Value, json};
 
-use crate::support::{
-    Dev, HALFMOON, Scratch, block_on, example, freeze, halfmoon, process_of, text,
-};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, text};
 use crate::waiting::{until_changed, until_logs_are_equal};
 
 /// Arguments for a cluster that keeps its whole log, so that there is something to check.
@@ -45,7 +43,7 @@ fn stored_values(data: &Path, node: u32) -> u64 {
     let directory = data.join(format!("storage-{node}"));
     let output = halfmoon(&["verify", "--json", directory.to_str().unwrap()]);
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
-    report["state"]["versions"].as_u64().unwrap()
+    report["state"]["values"].as_u64().unwrap()
 }
 
 /// The oldest segment of a storage node's log.
@@ -88,7 +86,7 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
     flip_bit(&segment, 2);
     let (is_sound, report) = verify(&data);
     assert!(!is_sound, "{report:#}");
-    let flaws = report["told"].to_string();
+    let flaws = report["first_flaws"].to_string();
     assert!(flaws.contains("damaged") && flaws.contains("storage-2"), "{flaws}");
     flip_bit(&segment, 2);
 
@@ -97,7 +95,7 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
     std::fs::rename(data.join("storage-3"), &lost).unwrap();
     let (is_sound, report) = verify(&data);
     assert!(!is_sound && report["replicas"].as_array().unwrap().len() == 2, "{report:#}");
-    assert!(report["told"].to_string().contains("storage-3 holds nothing"), "{report:#}");
+    assert!(report["first_flaws"].to_string().contains("storage-3 holds nothing"), "{report:#}");
     std::fs::rename(&lost, data.join("storage-3")).unwrap();
 
     // The directories may be anywhere, if they are named.
@@ -113,30 +111,33 @@ fn the_disks_of_a_killed_cluster_are_sound_and_damage_is_found() {
 fn a_member_that_has_not_copied_the_state_may_lack_values() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
-    // From lane version 7 on, node 3 would fetch the values that it has missed.
-    let arguments =
-        ["--engines", "1", "--segment-mib", "1", "--collect", "false", "--lane-version", "6"];
+    let arguments = ["--engines", "1", "--segment-mib", "1", "--collect", "false"];
     let dev = Dev::start_with(&data, &arguments);
     dev.deploy(&example("unruly"));
     let store = FileStore::open(data.join("meta")).unwrap();
 
-    // The next writes are only on nodes 1 and 2. Node 3 has joined, so it will not copy the state later.
+    // Node 3 has joined, so it will not copy the state later. It gets this store back, which lacks the next
+    // writes.
     until_logs_are_equal(&data);
-    freeze(process_of(&store, Role::Storage, NodeId(3)));
+    assert!(dev.stop());
+    let (node_3, earlier) = (data.join("storage-3"), scratch.path("earlier"));
+    assert!(Command::new("cp").arg("-a").args([&node_3, &earlier]).status().unwrap().success());
+    let dev = Dev::start_with(&data, &arguments);
     for _ in 0..3 {
         let output = halfmoon(&["invoke", "grow", "200000", "--server", &dev.server()]);
         assert!(output.status.success(), "{}", text(&output.stderr));
     }
 
-    dev.kill_everything();
-    // Node 3 gets the log from the others, and not the state.
-    let dev = Dev::start_with(&data, &arguments);
     until_logs_are_equal(&data);
     assert!(dev.stop());
+    for folder in ["state", "store"] {
+        std::fs::remove_dir_all(node_3.join(folder)).unwrap();
+        std::fs::rename(earlier.join(folder), node_3.join(folder)).unwrap();
+    }
     let (is_sound, report) = verify(&data);
     assert!(is_sound, "{report:#}");
-    assert!(report["state"]["versions_named"].as_u64().unwrap() >= 3, "{report:#}");
-    assert_eq!(stored_values(&data, 1), report["state"]["versions"]);
+    assert!(report["state"]["values_named"].as_u64().unwrap() >= 3, "{report:#}");
+    assert_eq!(stored_values(&data, 1), report["state"]["values"]);
     assert!(stored_values(&data, 3) < stored_values(&data, 1), "node 3 has missed nothing");
 
     // Node 4 takes the place of node 2, and is stopped before it has copied the state.
@@ -167,7 +168,7 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
     std::fs::write(&identity, content.replace("whole no\n", "whole yes\n")).unwrap();
     let (is_sound, report) = verify(&data);
     assert!(
-        !is_sound && report["told"].to_string().contains("and only 1 nodes have it"),
+        !is_sound && report["first_flaws"].to_string().contains("and only 1 nodes have it"),
         "{report:#}"
     );
 }

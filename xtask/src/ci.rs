@@ -6,7 +6,7 @@ use clap::builder::PossibleValuesParser;
 
 use crate::run::{self, Tally, cargo, succeeds};
 use crate::stages::{self, Suite, When};
-use crate::{build, git, ledger, mongodb, test, tidy};
+use crate::{build, ledger, mongodb, release, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
@@ -47,7 +47,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         stages::run(&|stage| stage.suite >= first && (*all || stage.when == When::Always))?
     };
 
-    if only.is_empty() && !ledger::print_due()?.is_empty() && git::is_release() {
+    if only.is_empty() && !ledger::print_due()?.is_empty() && release::is_dated()? {
         tally.add(Tally::failure("this commit is a release, and stages are due"));
     }
     Ok(tally.conclude(*no_skips))

@@ -27,11 +27,8 @@ pub(crate) struct Arguments {
     /// commit, or the present time if something is not committed]
     #[arg(long)]
     version: Option<String>,
-    /// Has no effect, and stays for scripts that name it
-    #[arg(long, hide = true)]
-    without_rdma: bool,
     /// Build nothing, and make only the package `halfmoon`, with this program
-    #[arg(long, conflicts_with = "without_rdma")]
+    #[arg(long)]
     program: Option<PathBuf>,
     #[command(flatten)]
     training: pgo::Training,
@@ -56,9 +53,6 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
         return Ok(true);
     }
 
-    if arguments.without_rdma {
-        println!("--without-rdma has no effect: every build has RDMA, and needs nothing for it");
-    }
     let of_program = ["build", "--quiet", "--package=halfmoon-cli", crate::mongodb::FEATURE];
     let program = pgo::build(
         cargo().args(of_program),
@@ -299,7 +293,7 @@ fn version_of_source() -> anyhow::Result<String> {
     };
 
     let is_clean = git(&["status", "--porcelain"]).is_some_and(|changes| changes.is_empty());
-    if is_clean && git::is_release() {
+    if is_clean && crate::release::is_dated()? {
         return Ok(program.to_owned());
     }
 

@@ -5,8 +5,6 @@ use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
 
-use crate::run::root;
-
 /// Runs git in a repository. Returns what it prints, without the last line break.
 pub(crate) fn ask(repository: &Path, arguments: &[&str]) -> anyhow::Result<String> {
     let mut git = Command::new("git");
@@ -20,10 +18,4 @@ pub(crate) fn ask(repository: &Path, arguments: &[&str]) -> anyhow::Result<Strin
 /// The hash of the commit that is checked out.
 pub(crate) fn head(repository: &Path) -> anyhow::Result<String> {
     ask(repository, &["rev-parse", "HEAD"])
-}
-
-/// Whether the workspace's commit has the tag of its version.
-pub(crate) fn is_release() -> bool {
-    let tags = ask(root(), &["tag", "--points-at", "HEAD"]).unwrap_or_default();
-    tags.lines().any(|tag| tag == concat!("v", env!("CARGO_PKG_VERSION")))
 }

@@ -24,6 +24,7 @@ mod notices;
 mod page;
 mod pgo;
 pub mod python;
+mod release;
 pub mod run;
 mod sim;
 mod site;

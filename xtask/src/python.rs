@@ -49,10 +49,7 @@ pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Res
         profile,
         training,
     )?;
-    println!(
-        "to install: pip install --no-index --find-links {} 'halfmoon[dev]'",
-        wheels.display()
-    );
+    println!("to install: pip install {}/*.whl", wheels.display());
     Ok(())
 }
 
@@ -77,8 +74,8 @@ pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
     let program = |name: &str| environment.join("bin").join(name);
     must_run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
     let mut pip = Command::new(program("pip"));
-    pip.args(["install", "--quiet", "--no-index", "halfmoon[dev]", "--find-links"]);
-    must_run(pip.arg(target().join("wheels")))?;
+    let wheels = fs::read_dir(target().join("wheels"))?.flatten().map(|wheel| wheel.path());
+    must_run(pip.args(["install", "--quiet"]).args(wheels))?;
     must_run(Command::new(program("python")).args(["-c", "import halfmoon._native"]))?;
     must_run(Command::new(program("halfmoon")).arg("--version"))?;
     Ok(program("halfmoon"))
@@ -196,7 +193,7 @@ pub(crate) fn why_unavailable() -> Option<&'static str> {
 fn install() -> anyhow::Result<()> {
     install_tools()?;
     let wheel = build_wheel("dev", &[], &folder().join("wheels"))?;
-    must_run(tool("pip").args(["install", "--quiet", "--force-reinstall"]).arg(wheel))
+    must_run(tool("pip").args(["install", "--quiet", "--force-reinstall", "--no-deps"]).arg(wheel))
 }
 
 fn install_tools() -> anyhow::Result<()> {

@@ -131,6 +131,7 @@ const PLAYBOOKS: &[&str] = &[
     "deploy/library",
     "deploy/filter_plugins",
     "deploy/package",
+    "deploy/cluster",
     "tests/faults/src/hosts*",
 ];
 const RDMA: &[&str] = &["transport/rdma", "tests/faults/src/rdma*"];
@@ -154,7 +155,10 @@ const IN_LEDGER: &[Stage] = &[
         "tests/cluster/formats*",
         "docs/formats",
         "transport/wire",
-        "storage/core",
+        "storage",
+        "engine/registry",
+        "engine/roots/src/base/journal*",
+        "ffi/channel",
     ]),
     stage(AllTests, "tests of the simulator", 90, Tests(Group::Simulator)).due_by(&["sim"]),
     stage(AllTests, "monitoring", 90, Faults(&["monitoring"])).due_by(&["deploy/monitoring"]),
@@ -166,11 +170,12 @@ const IN_LEDGER: &[Stage] = &[
     stage(Ci, "3,000 seeds", 150, Code(sim::long)).due_by(&[]),
     stage(Ci, "sim --mutants", 180, Code(sim::all_mutants)).due_by(&[]),
     stage(Ci, "chaos --lasting", 90, Faults(&["chaos --programs --lasting"])).due_by(&[]),
-    stage(Ci, "chaos --snapshots", 90, Faults(&["chaos --programs --snapshots"])).due_by(&[]),
+    stage(Ci, "chaos --snapshots", 90, Faults(&["chaos --programs --snapshots"]))
+        .due_by(&["storage"]),
     stage(Ci, "chaos --upgrade-from", 120, Code(faults::upgrade))
         .due_by(&["transport/wire/src/version.rs"]),
     stage(Ci, "the other cases of chaos", 120, Faults(CHAOS_CASES)).due_by(&[]),
-    stage(Ci, "full", 150, Faults(&["full"])).due_by(&[]),
+    stage(Ci, "full", 150, Faults(&["full"])).due_by(&["storage"]),
     stage(Ci, "hosts --all", 150, Faults(&["hosts --all"])).due_by(PLAYBOOKS),
     stage(Ci, "hosts --disasters", 120, Faults(&["hosts --disasters"])).due_by(PLAYBOOKS),
     stage(Ci, "hosts --planned", 120, Faults(&["hosts --planned"])).due_by(PLAYBOOKS),

@@ -37,9 +37,6 @@ pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
     #[arg(long)]
     no_skips: bool,
-    /// Has no effect: every build has RDMA
-    #[arg(long = "rdma", hide = true)]
-    _rdma: bool,
 }
 
 /// Runs the tests that the arguments select. Returns whether all have passed.

@@ -184,9 +184,7 @@ impl Figures for Measured {
             lines.extend(describe(&format!("{name}: the slowest hundredth"), slowest_us));
         }
         if self.rows().any(|row| row.median_us.is_empty()) {
-            let why =
-                "Calls that were suspended have no stages, and engines before 0.6.0 tell none.";
-            lines.push(why.to_owned());
+            lines.push("Calls that were suspended have no stages.".to_owned());
         }
         for Side { name, floor_us, .. } in &self.clusters {
             let floor = describe(&label(name, "the floor: a call with one append"), floor_us);

@@ -35,7 +35,7 @@ const SLICE_MIN: Duration = Duration::from_millis(50);
 const SLICE_CALLS_MIN: u32 = 10;
 /// How long each load runs before it is measured. Engines start their workers then.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// If builds are compared, one call in so many asks for its stages. Those before 0.6.0 spend nothing on them.
+/// If builds are compared, one call in so many asks for its stages.
 const TIMED_ONE_IN: u64 = 16;
 
 #[derive(Clone, Copy)]

@@ -47,7 +47,7 @@ pub struct Arguments {
     pub(super) role: Victim,
 
     /// How to kill them.
-    #[arg(long, visible_alias = "death", value_enum, default_value_t = Death::Kill)]
+    #[arg(long, value_enum, default_value_t = Death::Kill)]
     pub(super) how: Death,
 
     /// With `--role storage`: instead of killing nodes, remove the disk of one, and replace that node with a

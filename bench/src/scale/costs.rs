@@ -17,7 +17,7 @@ use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, Role, encoded_len};
 use serde::Serialize;
 
-use super::times::processor_ns;
+use super::times::{Of, processor_ns};
 use crate::floors::floors;
 use crate::log_client::LogClient;
 
@@ -184,11 +184,11 @@ fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow:
     }
     log.wait_until_up()?;
     shared.up.fetch_add(1, Ordering::Release);
-    let before_ns = processor_ns("thread-self")?;
+    let before_ns = processor_ns(Of::ThisThread)?;
     while !shared.is_over.load(Ordering::Acquire) {
         follow_briefly(&mut log)?;
     }
-    Ok(processor_ns("thread-self")? - before_ns)
+    Ok(processor_ns(Of::ThisThread)? - before_ns)
 }
 
 fn follow_briefly(log: &mut LogClient) -> anyhow::Result<()> {
@@ -210,10 +210,10 @@ impl Followers {
 
 /// The processor times that the nodes and this thread have used so far.
 fn processor_times(cluster: &Cluster<'_>) -> anyhow::Result<ProcessorTimes> {
-    let client_ns = processor_ns("thread-self")?;
+    let client_ns = processor_ns(Of::ThisThread)?;
     let mut times = ProcessorTimes { sequencer_ns: 0.0, storage_ns: 0.0, client_ns };
     for node in (cluster.nodes)() {
-        let ns = processor_ns(&node.process.to_string())?;
+        let ns = processor_ns(Of::Process(node.process))?;
         match node.role {
             "sequencer" => times.sequencer_ns += ns,
             "storage" => times.storage_ns += ns,

@@ -1,12 +1,11 @@
-//! The processor times of processes and of their threads, from `/proc`.
+//! The processor times of processes and of their threads.
 
 use anyhow::Context as _;
+use procfs::process::{self, Process, all_processes};
 
-/// The unit of processor times in `/proc`, in ns. It is the same on all Linux machines.
-const TICK_NS: f64 = 1e7;
+use crate::steal::time_of;
 
-/// What `/proc` says of a process or a thread.
-#[derive(PartialEq, Debug)]
+/// What the kernel says of a process or a thread.
 pub(super) struct Stat {
     pub(super) id: u32,
     /// The first 15 bytes of its name.
@@ -16,52 +15,47 @@ pub(super) struct Stat {
     pub(super) used_ns: f64,
 }
 
-impl Stat {
-    /// Parses a file `stat`. The name is in parentheses, and may itself contain spaces and parentheses.
-    fn parse(text: &str) -> Option<Self> {
-        let (id, rest) = text.split_once(" (")?;
-        let (name, rest) = rest.rsplit_once(')')?;
-        let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-        let ticks = |field: usize| fields.get(field)?.parse::<f64>().ok();
-        Some(Self {
-            id: id.parse().ok()?,
-            name: name.to_owned(),
-            parent: fields.get(1)?.parse().ok()?,
-            used_ns: (ticks(11)? + ticks(12)?) * TICK_NS,
-        })
-    }
-
-    /// All processes or threads in a directory. Some may end while it is read.
-    fn all_in(directory: &str) -> anyhow::Result<Vec<Self>> {
-        let entries = std::fs::read_dir(directory).with_context(|| directory.to_owned())?;
-        let texts =
-            entries.flatten().map(|entry| std::fs::read_to_string(entry.path().join("stat")));
-        Ok(texts.flatten().filter_map(|text| Self::parse(&text)).collect())
+impl From<process::Stat> for Stat {
+    fn from(stat: process::Stat) -> Self {
+        let used_ns = time_of(stat.utime + stat.stime).as_secs_f64() * 1e9;
+        let (id, parent) = (stat.pid.cast_unsigned(), stat.ppid.cast_unsigned());
+        Self { id, name: stat.comm, parent, used_ns }
     }
 }
 
-/// The processor time that a process has used, in ns. `thread-self` is the current thread.
-pub(super) fn processor_ns(process: &str) -> anyhow::Result<f64> {
-    let path = format!("/proc/{process}/stat");
-    let text = std::fs::read_to_string(&path)?;
-    Ok(Stat::parse(&text).with_context(|| format!("{path}: {text}"))?.used_ns)
+/// Whose time is meant.
+#[derive(Clone, Copy)]
+pub(super) enum Of {
+    ThisThread,
+    Process(u32),
+}
+
+/// The processor time that was used, in ns.
+pub(super) fn processor_ns(of: Of) -> anyhow::Result<f64> {
+    let stat = match of {
+        Of::ThisThread => {
+            Process::myself()?.task_from_tid(rustix::thread::gettid().as_raw_pid())?.stat()
+        }
+        Of::Process(id) => Process::new(id.cast_signed())?.stat(),
+    };
+    Ok(Stat::from(stat?).used_ns)
 }
 
 /// How often the main thread of a process has slept.
 pub(super) fn sleeps(process: u32) -> anyhow::Result<f64> {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
-    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-    Ok(count.context("the kernel counts no switches of threads")?.trim().parse()?)
+    let count = Process::new(process.cast_signed())?.status()?.voluntary_ctxt_switches;
+    Ok(count.context("the kernel counts no switches of threads")? as f64)
 }
 
-/// The threads of a process. Its main thread has the id of the process.
+/// The threads of a process. Its main thread has the id of the process. Some may end while they are read.
 pub(super) fn threads(process: u32) -> anyhow::Result<Vec<Stat>> {
-    Stat::all_in(&format!("/proc/{process}/task"))
+    let threads = Process::new(process.cast_signed())?.tasks()?.flatten();
+    Ok(threads.flat_map(|thread| thread.stat()).map(Stat::from).collect())
 }
 
 /// The processor time of all processes below this one, in ns.
 pub(super) fn descendants_ns(process: u32) -> anyhow::Result<f64> {
-    let all = Stat::all_in("/proc")?;
+    let all = Vec::from_iter(all_processes()?.flatten().flat_map(|it| it.stat()).map(Stat::from));
     let (mut parents, mut used_ns) = (vec![process], 0.0);
     while let Some(parent) = parents.pop() {
         for child in all.iter().filter(|child| child.parent == parent) {
@@ -77,14 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processor_time_is_parsed_whatever_the_name_of_the_process() {
-        let text = "12 (a) b) S 1 12 12 0 -1 4194560 300 0 0 0 250 31 0 0 20 0 4 0 100 1000 20";
-        let stat = Stat { id: 12, name: "a) b".to_owned(), parent: 1, used_ns: 281.0 * TICK_NS };
-        assert_eq!(Stat::parse(text), Some(stat));
-        assert_eq!(Stat::parse("12 (a"), None);
-
-        assert!(processor_ns("thread-self").is_ok());
+    fn a_thread_has_used_no_more_time_than_its_process() {
         let own = std::process::id();
+        assert!(processor_ns(Of::ThisThread).unwrap() <= processor_ns(Of::Process(own)).unwrap());
         assert!(threads(own).unwrap().iter().any(|thread| thread.id == own));
     }
 }

@@ -15,7 +15,7 @@ use halfmoon_cluster::{Gateways, returned, wait_until_up};
 use serde::Serialize;
 use serde_json::json;
 
-use super::times::{descendants_ns, processor_ns, sleeps, threads};
+use super::times::{Of, descendants_ns, processor_ns, sleeps, threads};
 use super::turns::{Spent, Split};
 use crate::apps::work::{Deployed, Values};
 use crate::cluster::UP_WITHIN;
@@ -96,7 +96,7 @@ impl UpdateCosts {
                 "storage" => {
                     let writer_ns = of(&|_, name| name == "store-write");
                     // Each merge has a thread. Once that has ended, only the process has its time.
-                    let ended_ns = processor_ns(&process.to_string())? - main_ns - others_ns;
+                    let ended_ns = processor_ns(Of::Process(*process))? - main_ns - others_ns;
                     let merging = ["store-merge", "store-writeback", "fjall:worker"];
                     all.store_merges_ns +=
                         (ended_ns + of(&|_, name| merging.contains(&name))) / 3.0;

@@ -15,8 +15,8 @@ use crate::demo::Protocol;
 
 /// How long an engine may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// How long engines may refuse to set a table's protocol to `auto`. They refuse for a moment after the nodes
-/// were upgraded to a new release.
+/// How long engines may refuse to set a table's protocol to `auto`. They refuse for a moment after their
+/// start.
 const ACCEPTED_WITHIN: Duration = Duration::from_secs(60);
 /// The pause before an engine is asked again.
 const PAUSE: Duration = Duration::from_millis(200);

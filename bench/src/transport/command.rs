@@ -351,23 +351,15 @@ fn measure(options: &Arguments, mut other_host: Option<&mut OtherHost>) -> anyho
     let perftest = adapter.and_then(|adapter| run_perftest(&adapter, other_host));
     let (checked, pinned) =
         measured.map_err(|error| anyhow::anyhow!("{error:#}; {}", perftest_line(&perftest)))?;
-    skipped.extend(checked.and_then(Result::err).map(|why| (peer::CHECK, why.to_owned())));
-    let checked = checked.and_then(Result::ok);
     Ok(Report { rows, skipped, checked, route, perftest, pinned, pings: plan.pings })
 }
 
-/// Runs the check between two hosts. Returns what it has covered, or why the other host has no check.
-fn run_check(
-    options: &Arguments,
-    host: &mut OtherHost,
-) -> anyhow::Result<Result<Checked, &'static str>> {
+/// Runs the check between two hosts. Returns what it has covered.
+fn run_check(options: &Arguments, host: &mut OtherHost) -> anyhow::Result<Checked> {
     if !options.json {
         print("checking rdma …");
     }
-    match host.start_check()? {
-        Ok(address) => check::run(&address).context("checking rdma").map(Ok),
-        Err(why) => Ok(Err(why)),
-    }
+    check::run(&host.start_check()?).context("checking rdma")
 }
 
 /// Measures each row in each round. Returns whether each end had a processor of its own. If both ends spin on

@@ -37,14 +37,12 @@ pub(super) const WAIT_MAX: Duration = Duration::from_millis(100);
 /// The first byte of a message that the other end has to send back.
 const ECHO: u8 = 0;
 /// The first byte of a small message, which needs no answer. The rest is the next part of [`PATTERN`].
-/// Releases before 0.8.0 send other bytes, which begin with 1.
 const SMALL: u8 = 2;
 /// The first byte of a message that asks whether all small messages and large writes were right, and of its
 /// answer. The rest of the answer says what was wrong.
 const VERDICT: u8 = 3;
 
-/// This byte follows the region in the hello of an end that gives verdicts. Releases before 0.8.0 give none,
-/// and have only one place for large writes.
+/// This byte follows the region in a hello. An end of 0.8.0 asks for no verdict without it.
 const GIVES_VERDICTS: u8 = 1;
 
 /// One end of a lane.
@@ -55,20 +53,13 @@ pub(super) struct End<T> {
     address: String,
     /// The lane to the other end, once it is up.
     lane: Option<LaneId>,
-    target: Target,
+    /// The other end's region for large writes.
+    target: RegionId,
     /// The memory into which the other end makes large writes. Only an end that listens has it.
     landing: Option<Arc<HeapMemory>>,
     /// The number of small messages that have arrived, and what was wrong with the first wrong one.
     small_messages: usize,
     small_verdict: Result<(), String>,
-}
-
-/// What the other end has said in its hello.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Target {
-    /// Its region for large writes.
-    region: RegionId,
-    gives_verdicts: bool,
 }
 
 /// The part of [`PATTERN`] that the small message with this number has after its first byte.
@@ -81,7 +72,7 @@ const fn small_part(number: usize) -> Range<usize> {
 #[derive(Debug, PartialEq, Eq)]
 enum Arrival {
     /// The lane is up.
-    Up(LaneId, Target),
+    Up(LaneId, RegionId),
     /// A message that has to be sent back, or that was sent back.
     Echo(Vec<u8>),
     /// The question for a verdict, or the verdict. It is empty if nothing was wrong.
@@ -111,7 +102,7 @@ impl<T: Transport> End<T> {
             endpoint: Endpoint::new(transport, options),
             address: String::new(),
             lane: None,
-            target: Target { region: RegionId(0), gives_verdicts: false },
+            target: RegionId(0),
             landing: None,
             small_messages: 0,
             small_verdict: Ok(()),
@@ -211,9 +202,6 @@ impl<T: Transport> End<T> {
 
     /// Fails if the other end has got a wrong byte in a small message or in a large write.
     pub(super) fn ask_for_verdict(&mut self) -> anyhow::Result<()> {
-        if !self.target.gives_verdicts {
-            return Ok(());
-        }
         let lane = self.lane.context("there is no lane to the other end")?;
         self.endpoint.send(lane, &[&[VERDICT]])?;
         let arrival = self.next(&|arrival| matches!(arrival, Arrival::Verdict(_)))?;
@@ -273,7 +261,7 @@ impl<T: Transport> End<T> {
         self.endpoint.expose(memory.clone(), Access::Lane(lane))?;
 
         let deadline = Instant::now() + ANSWER_WITHIN;
-        while !self.endpoint.prepare(lane, self.target.region) {
+        while !self.endpoint.prepare(lane, self.target) {
             anyhow::ensure!(Instant::now() < deadline, "the other end did not answer in time");
             self.turn()?.iter().try_for_each(Arrival::check_up)?;
         }
@@ -283,12 +271,11 @@ impl<T: Transport> End<T> {
     /// Makes large writes, several at once. Returns their total size when all are in place.
     pub(super) fn write_large(&mut self, memory: &Arc<HeapMemory>) -> anyhow::Result<usize> {
         let lane = self.lane.context("there is no lane to the other end")?;
-        let Target { region, gives_verdicts } = self.target;
-        let stride = if gives_verdicts { LARGE_BYTES } else { 0 };
         let (mut posted, mut done) = (0, 0);
         while done < LARGE_WRITES {
             while posted < LARGE_WRITES && posted - done < LARGE_IN_FLIGHT_MAX {
-                let target = RemoteSpan { region, offset: (posted * stride) as u64 };
+                let target =
+                    RemoteSpan { region: self.target, offset: (posted * LARGE_BYTES) as u64 };
                 let source = Source::Memory { memory: memory.clone(), offset: 0, len: LARGE_BYTES };
                 match self.endpoint.write(lane, target, source, Some(Token(posted as u64))) {
                     Ok(()) => posted += 1,
@@ -342,9 +329,7 @@ impl<T: Transport> End<T> {
         let turn = self.endpoint.poll(&mut |event| match event {
             Event::Up { lane, hello, .. } => {
                 let region = hello.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
-                let gives_verdicts = hello.get(size_of::<u32>()) == Some(&GIVES_VERDICTS);
-                arrivals
-                    .push(Arrival::Up(lane, Target { region: RegionId(region), gives_verdicts }));
+                arrivals.push(Arrival::Up(lane, RegionId(region)));
             }
             Event::Message { bytes: bytes @ [ECHO, ..], .. } => {
                 arrivals.push(Arrival::Echo(bytes.to_vec()));

@@ -11,7 +11,6 @@ use halfmoon_cluster::settings::RdmaSettings;
 use halfmoon_reactor::Polling;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::TransportKind;
 use super::diagnosis::{Baseline, Diagnosis};
@@ -34,9 +33,9 @@ struct Request {
     transport: Option<TransportKind>,
     polling: String,
     sizes: usize,
-    /// Asks for a server of perftest, in place of a peer. Releases before 0.5.0 ignore this.
+    /// Asks for a server of perftest, in place of a peer.
     perftest: Option<Test>,
-    /// Asks for something else than a peer of a measurement. Releases before 0.8.0 ignore this.
+    /// Asks for something else than a peer of a measurement.
     task: Option<Task>,
 }
 
@@ -54,11 +53,8 @@ struct Done<T> {
     done: T,
 }
 
-/// Why the other machine does no [`Task`].
-const TOO_OLD: &str = "the other host runs a release before 0.8.0";
-
 impl Request {
-    /// Asks for a peer with plain sockets. Older releases take requests that they do not know for this one.
+    /// Asks for a peer with plain sockets.
     fn plain() -> Self {
         let polling = Polling::Sleeping.name().to_owned();
         Self { transport: None, polling, sizes: 1, perftest: None, task: None }
@@ -100,25 +96,21 @@ impl OtherHost {
         receive(&mut self.connection)?.context("the other host has gone away")
     }
 
-    /// Has the other machine start its end of the check. Returns the address at which that listens, or why
-    /// the machine has no check.
-    pub(super) fn start_check(&mut self) -> anyhow::Result<Result<String, &'static str>> {
+    /// Has the other machine start its end of the check. Returns the address at which that listens.
+    pub(super) fn start_check(&mut self) -> anyhow::Result<String> {
         self.ask(Task::Check)
     }
 
     /// The other machine's diagnosis, or why there is none.
     pub(super) fn diagnose(&mut self) -> Result<Diagnosis, String> {
-        Ok(self.ask(Task::Diagnose).map_err(|error| format!("{error:#}"))??)
+        self.ask(Task::Diagnose).map_err(|error| format!("{error:#}"))
     }
 
-    fn ask<T: DeserializeOwned>(&mut self, task: Task) -> anyhow::Result<Result<T, &'static str>> {
+    fn ask<T: DeserializeOwned>(&mut self, task: Task) -> anyhow::Result<T> {
         send(&mut self.connection, &Request { task: Some(task), ..Request::plain() })?;
-        let answer: Value =
+        let answer: Done<T> =
             receive(&mut self.connection)?.context("the other host has gone away")?;
-        if answer.is_string() {
-            return Ok(Err(TOO_OLD));
-        }
-        Ok(Ok(serde_json::from_value::<Done<T>>(answer)?.done))
+        Ok(answer.done)
     }
 
     /// Has the other machine start a server of perftest. Returns the address at which that listens.

@@ -12,7 +12,6 @@ use halfmoon_api::{Credentials, Error, Request, path};
 use halfmoon_meta::versions::{self, Program};
 use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, disks, nodes};
 use halfmoon_tcp::greet::{Greeter, Next, Reply};
-use halfmoon_wire::version::PACE;
 use halfmoon_wire::{Hello, Incarnation, Message, NodeId, NodeStatus, Role};
 use hyper::Method;
 
@@ -99,15 +98,12 @@ pub fn list(meta: &Arc<dyn MetaStore>) -> anyhow::Result<ClusterNodes> {
     let engines = answering_engines(&entries)?;
 
     // A spare tells no pace.
-    let tells_pace = |(entry, program): &&(NodeEntry, Program)| {
+    let tells_pace = |entry: &&NodeEntry| {
         let (role, node) = (entry.role(), entry.node());
         let is_at_work = role == Role::Sequencer || info.is_needed(node);
-        is_at_work
-            && program.versions.newest() >= PACE
-            && answers.statuses.contains_key(&(role, node))
+        is_at_work && answers.statuses.contains_key(&(role, node))
     };
-    let paced: Vec<&NodeEntry> =
-        published.iter().filter(tells_pace).map(|(entry, _)| entry).collect();
+    let paced: Vec<&NodeEntry> = entries.iter().filter(tells_pace).collect();
     let mut paces = measure_paces(info.id(), &paced)?;
 
     // Storage nodes are listed even if they have not published an entry.
@@ -165,6 +161,12 @@ pub(crate) fn refusal_of_members(
 
     let troubles = greet(info.id(), &entries)?.troubles;
     Ok(troubles.into_values().nth(members.len() / 2))
+}
+
+/// A sequencer or a storage node that runs, if there is one. It may speak no version of this release.
+pub(crate) fn running_node(meta: &dyn MetaStore, cluster: u128) -> anyhow::Result<Option<NodeKey>> {
+    let Answers { statuses, troubles } = greet(cluster, &nodes::list(meta)?)?;
+    Ok(statuses.into_keys().chain(troubles.into_keys()).next())
 }
 
 fn storage_state(

@@ -53,13 +53,12 @@ pub enum VerifyError {
     },
 }
 
-/// The result of a check. In JSON, `first_flaws` has its older name, `told`.
+/// The result of a check.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Report {
     /// The number of flaws. A sound cluster has none.
     pub flaws: u64,
     /// The descriptions of the first flaws.
-    #[serde(rename = "told")]
     pub first_flaws: Vec<String>,
     /// What a crash explains, and what was not checked.
     pub notes: Vec<String>,

@@ -18,7 +18,7 @@ use serde::Serialize;
 use crate::{Report, progress};
 use copies::{Copies, name};
 
-/// The number of items in the state stores. In JSON, stored values have their older name, `versions`.
+/// The number of items in the state stores.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct StateReport {
     /// The number of nodes whose store was checked.
@@ -29,10 +29,8 @@ pub struct StateReport {
     /// acknowledged.
     pub cells_behind: u64,
     /// The number of stored values.
-    #[serde(rename = "versions")]
     pub values: u64,
     /// The number of stored values that a record or a base names.
-    #[serde(rename = "versions_named")]
     pub values_named: u64,
     /// The number of objects with a base.
     pub bases: u64,

@@ -26,13 +26,12 @@ pub const APPENDS_BY_KIND: &str = "halfmoon-appends-by-kind";
 /// In an answer with `function_failed`: `true` if the function has called this error expected. It is missing
 /// if the call had ended before the request. Releases before 0.9.0 do not say it.
 pub const EXPECTED_ERROR: &str = "halfmoon-expected-error";
-/// In the answer with the description of the API: the newest lane version that the engine knows. Releases
-/// before 0.4.0 do not say it.
+/// In the answer with the description of the API: the newest lane version that the engine knows.
 pub const LANE_VERSION: &str = "halfmoon-lane-version";
 /// In any request: a value that no other request has, of up to 256 bytes.
 pub const REQUEST_ID: &str = "halfmoon-request-id";
 /// In the answer to such a request: `ID; status=200; length=17`. If a request has no id, its idempotency key
-/// stands for that. Releases before 0.7.0 do not say it.
+/// stands for that.
 pub const IN_REPLY_TO: &str = "halfmoon-in-reply-to";
 
 /// The value of [`IN_REPLY_TO`] for an answer whose body has `len` bytes.
@@ -45,5 +44,5 @@ pub fn in_reply_to(id: &[u8], status: u16, len: u64) -> Vec<u8> {
 }
 
 /// The headers without which a call would begin too early, or read old data. A proxy may strip them, so
-/// clients repeat them in the query, under the same names. Releases before 0.8.0 skip them there.
+/// clients repeat them in the query, under the same names.
 pub const ALSO_IN_QUERY: [&str; 3] = [START_AT, CONSISTENCY, CURSOR];

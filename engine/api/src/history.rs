@@ -122,7 +122,7 @@ pub struct Step {
     pub detail: String,
     /// When the step was first made, in ms since 1970.
     pub at_ms: u64,
-    /// The same in µs. Releases before 0.6.0 do not say it.
+    /// The same in µs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub at_us: Option<u64>,
     /// 0 for the invocation's own function, 1 for one that this calls, and so on.
@@ -131,7 +131,7 @@ pub struct Step {
     /// that was called has the time of its last attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub took_ms: Option<u64>,
-    /// The same in µs. Releases before 0.6.0 do not say it.
+    /// The same in µs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub took_us: Option<u64>,
     /// The beginning of the step's result, for people, if that was noted.

@@ -210,6 +210,15 @@ pub struct Batch {
     pub objects: Vec<Object>,
 }
 
+/// How a batch is written.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct WriteQuery {
+    /// Writes only the objects that do not exist.
+    pub keep_existing: bool,
+}
+
 /// A batch that is durable.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -217,6 +226,9 @@ pub struct Batch {
 pub struct Written {
     /// The number of objects in the batch.
     pub objects: u64,
+    /// With `keep_existing`: how many of them have kept another value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kept: Option<u64>,
     /// A call with this cursor sees the batch, at any engine.
     pub cursor: u64,
 }

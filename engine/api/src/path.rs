@@ -95,7 +95,6 @@ pub const HEALTH: &str = "/healthz";
 pub const READY: &str = "/readyz";
 
 /// The parameter of [`INVOKE`] and [`START`] that has the idempotency key, for proxies that strip its header.
-/// Releases before 0.8.0 skip it.
 pub const KEY_PARAMETER: &str = "idempotency_key";
 
 /// What stands between the function and the key in [`INVOKE_WITH_KEY`] and [`START_WITH_KEY`].

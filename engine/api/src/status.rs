@@ -81,7 +81,7 @@ pub struct Status {
     pub unfinished_roots: u64,
     /// The number of unfinished invocations of all engines, with the suspended ones.
     pub unfinished_roots_of_cluster: u64,
-    /// The suspended invocations of the cluster. Releases before 0.3.0 have none.
+    /// The suspended invocations of the cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub suspended: Option<Suspended>,
     /// Up to 100 of the unfinished invocations on this engine.
@@ -99,7 +99,7 @@ pub struct Status {
     pub durability: String,
     /// How the engine does its I/O.
     pub backend: String,
-    /// How the engine waits for work: its setting `polling`. Releases before 0.6.0 do not say it.
+    /// How the engine waits for work: its setting `polling`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub polling: Option<String>,
     /// The processor of the engine's main thread, if that runs on only one.

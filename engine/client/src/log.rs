@@ -467,8 +467,7 @@ impl Log {
     }
 
     /// The time of the sequencer's clock, in ns since 1970. It is behind by the time that the last answer to
-    /// [`Self::tail`] was under way. `None` until the version [`SEEDS`](halfmoon_wire::version::SEEDS) is
-    /// active.
+    /// [`Self::tail`] was under way. `None` before the first answer.
     #[must_use]
     pub fn sequencer_time_ns(&self) -> Option<u64> {
         let (time_ns, told_at_ns) = self.0.told_time_ns.get()?;

@@ -175,8 +175,7 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
                 .into_response()
         }
         Invoked::CannotDelay => {
-            let why = "no start is delayed in a namespace that is logged by boki or not at all, or before \
-                       all nodes speak lane version 7";
+            let why = "no start is delayed in a namespace that is logged by boki or not at all";
             Problem::bad_request(why).into_response()
         }
         Invoked::Private => {

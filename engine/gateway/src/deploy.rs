@@ -90,6 +90,7 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
 
     let mut manifest = parse_manifest(&printed)?;
     manifest.program = program;
+    manifest.sdk = manifest.sdk.map(|sdk| sdk.chars().take(PROGRAM_MAX_BYTES).collect());
     manifest.functions.iter_mut().for_each(|spec| spec.interpreted = unpacked.is_some());
     if manifest.public_webhook().is_some() {
         caller.check_right(Right::Publish)?;

@@ -60,7 +60,7 @@ impl Key {
         };
 
         let place = "the key in the path";
-        let sent = from_hex(digits).ok_or_else(|| {
+        let sent = hex::decode(digits).map_err(|_| {
             Problem::bad_request(format!("{place} needs two hexadecimal digits for each byte"))
         })?;
         let key = Self::parse(place, sent.trim_ascii())?;
@@ -103,19 +103,11 @@ impl Key {
         Ok(Self { text, sent_quoted })
     }
 
-    /// The forms of the key under which the log may have the call: as it was sent, without quotes, and with
-    /// quotes. The log may have quoted keys, because older versions of Halfmoon did not remove the quotes.
-    pub(super) fn forms(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
-        let sent = self.sent_quoted.as_deref();
-        let quoted = Some(quote(&self.text)).filter(|quoted| Some(&quoted[..]) != sent);
-        sent.into_iter().chain([&self.text[..]]).map(Cow::Borrowed).chain(quoted.map(Cow::Owned))
+    /// The forms of the key under which the log may have the call: as it was sent, if that has quotes, and
+    /// without them. The log may have quoted keys, because 0.1.0 did not remove the quotes.
+    pub(super) fn forms(&self) -> impl Iterator<Item = &[u8]> {
+        self.sent_quoted.as_deref().into_iter().chain([&self.text[..]])
     }
-}
-
-fn from_hex(digits: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?).ok();
-    digits.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// Checks an idempotency key. `place` says where the request has it.
@@ -187,20 +179,6 @@ pub(super) fn declares_json(headers: &HeaderMap) -> bool {
         name.trim_ascii().eq_ignore_ascii_case(b"application/json")
     };
     types.next().is_some_and(is_json) && types.all(is_json)
-}
-
-/// Puts a text between quotes, as [`unquote`] reads it.
-fn quote(text: &[u8]) -> Vec<u8> {
-    let mut quoted = Vec::with_capacity(text.len() + 2);
-    quoted.push(b'"');
-    for byte in text {
-        if matches!(byte, b'"' | b'\\') {
-            quoted.push(b'\\');
-        }
-        quoted.push(*byte);
-    }
-    quoted.push(b'"');
-    quoted
 }
 
 /// The text of a string in a structured field (RFC 9651, section 3.3.3), without quotes, escapes and

@@ -296,7 +296,7 @@ fn ids_of(function: &FunctionName, key: &Key) -> (InstanceId, Vec<InstanceId>) {
     let full_name = function.with_namespace();
     let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
     let id = id_of(&key.text);
-    (id, key.forms().map(|form| if form == key.text { id } else { id_of(&form) }).collect())
+    (id, key.forms().map(|form| if form == key.text { id } else { id_of(form) }).collect())
 }
 
 fn parse_start(time: &str) -> Result<u64, Problem> {

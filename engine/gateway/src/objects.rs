@@ -128,17 +128,23 @@ pub(super) async fn write(
     Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
+    query: Result<Query<api::WriteQuery>, QueryRejection>,
     request: Request,
 ) -> Result<Response, Problem> {
     let table = users_table(&caller, &table)?;
+    let Query(query) = query.map_err(|_| Problem::bad_request("keep_existing is true or false"))?;
     let ReceivedBody { bytes, reserved: _reserved } =
         input::receive_at_most(request, room.of_operator(), BATCH_MAX_BYTES).await?;
     let batch = aside(move || parse_batch(&bytes)).await??;
 
     let objects = batch.len() as u64;
-    let command = |table, reply| DataCommand::Write(table, batch, reply);
-    let cursor = ask(&context, &table, command).await?.0;
-    Ok(answer::document(StatusCode::OK, &api::Written { objects, cursor }))
+    let (cursor, kept) = if query.keep_existing {
+        let command = |table, reply| DataCommand::Add(table, batch, reply);
+        ask(&context, &table, command).await.map(|(cursor, kept)| (cursor, Some(kept)))?
+    } else {
+        (ask(&context, &table, |table, reply| DataCommand::Write(table, batch, reply)).await?, None)
+    };
+    Ok(answer::document(StatusCode::OK, &api::Written { objects, kept, cursor: cursor.0 }))
 }
 
 pub(super) async fn drop_table(
@@ -227,7 +233,10 @@ async fn ask<T>(
     let mut is_change = false;
     let command = |reply| {
         let command = command(table.to_owned(), reply);
-        is_change = matches!(command, DataCommand::Write(..) | DataCommand::Drop(..));
+        is_change = matches!(
+            command,
+            DataCommand::Write(..) | DataCommand::Add(..) | DataCommand::Drop(..)
+        );
         Command::Data(Box::new(command))
     };
     let answer = ask_until(context, Instant::now() + ANSWER_WITHIN, command).await;

@@ -244,7 +244,9 @@ async fn start_here(context: &Context, next: &NextVersion) -> Start {
                 let found = tokio::task::spawn_blocking(find).await;
                 return Start::Ready { libraries: found.ok().flatten().unwrap_or_default() };
             }
-            Ok(Readiness::Failed(AcquireError::DoesNotStart(why))) => return Start::Failed { why },
+            Ok(Readiness::Failed(
+                AcquireError::DoesNotStart(why) | AcquireError::Outdated { why, .. },
+            )) => return Start::Failed { why },
             Ok(Readiness::Failed(error)) => return Start::Unable { why: error.to_string() },
             Err(_) => return Start::Unable { why: "its main thread does not answer".to_owned() },
         }

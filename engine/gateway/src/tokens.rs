@@ -127,7 +127,7 @@ impl Grant {
         File::open("/dev/urandom")
             .and_then(|mut random| random.read_exact(&mut secret))
             .map_err(TokensError::Random)?;
-        let digits: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hex::encode(secret);
         let token = format!("{PREFIX}{digits}");
 
         let hash = blake3::hash(token.as_bytes());

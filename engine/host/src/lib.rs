@@ -162,6 +162,14 @@ pub enum AcquireError {
     /// This engine's machine lacks something that the binary needs. No other engine is known to start it.
     #[error("{0}")]
     Lacks(String),
+    /// The program of this function has an SDK that engines of this release do not run.
+    #[error("{why}")]
+    Outdated {
+        /// The function. `None` until a call needs the program.
+        function: Option<FunctionName>,
+        /// What a person has to do.
+        why: String,
+    },
     /// This engine's machine starts no worker, whatever its binary. Another machine may.
     #[error("{0}")]
     Machine(String),

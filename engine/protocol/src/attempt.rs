@@ -692,9 +692,9 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Lets a later request with this root's idempotency key be a new call (F5). The driver knows that the
-    /// tree has had no effect. Before all nodes know lineages, this does nothing.
-    pub fn free_key(&mut self) {
-        self.frees_key = self.keeps_result && self.ops.has_lineages();
+    /// tree has had no effect.
+    pub const fn free_key(&mut self) {
+        self.frees_key = self.keeps_result;
     }
 
     /// Prepares for the end of the function. All that it has read or written counts from then on, so the

@@ -29,7 +29,7 @@ use crate::reservations::Reservation as _;
 use crate::step_log::{Logged, Step, load, parse};
 use crate::{
     Attempt, Fault, Object, Ops, ProtocolResult, Refused, Stop, TableSpec, external, fence,
-    halfmoon_read, ids, patches, watch,
+    halfmoon_read, ids, watch,
 };
 
 /// The read sets of an instance and of its callers.
@@ -253,7 +253,7 @@ async fn body_of<O: Ops>(
     read: Option<LastRead>,
 ) -> ProtocolResult<Body, O> {
     let (run, instance) = (attempt.identity.run, attempt.identity.instance);
-    let id = || patches::id_of_write(&attempt.ops, ids::value_id(run, instance, attempt.log.next));
+    let id = || attempt.ops.id_of_write(ids::value_id(run, instance, attempt.log.next));
     let value = match value {
         Some(value) => Some(attempt.store_value(object, id, value).await?),
         None => None,

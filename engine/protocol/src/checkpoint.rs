@@ -329,13 +329,8 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Remembers the length of a value whose ranges the function writes (C6).
-    pub(crate) fn note_len(&mut self, object: Object, len: usize, cursor: SeqNum) {
-        if self.is_before_checkpoint() {
-            return;
-        }
-        if !self.ops.has_stored_patches() {
-            self.note_read(object, cursor);
-        } else if self.is_root() && self.answers.has_room() {
+    pub(crate) fn note_len(&mut self, object: Object, len: usize) {
+        if !self.is_before_checkpoint() && self.is_root() && self.answers.has_room() {
             self.answers.lengths.insert((self.cursor_moves, object), len);
         }
     }
@@ -505,7 +500,7 @@ impl<O: Ops> Attempt<O> {
         let resume_seq = root::chosen_version(self).await?;
         self.read_inbox().await?;
         let (root, run) = (self.identity.root, ids::run_after(run_before, horizon));
-        let lineage = lineage::after_run(&self.ops, self.identity.lineage, run_before);
+        let lineage = lineage::after_run(self.identity.lineage, run_before);
         let init = Init { lineage, ..self.init_for_run(run, horizon).await? };
 
         history.carried = self.carried.clone();

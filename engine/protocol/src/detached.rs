@@ -210,7 +210,7 @@ impl<O: Ops> Attempt<O> {
             seed: self.identity.seed.map(|above| ids::detached_seed(above, callee)),
             launch: request.launch,
             provenance: self.identity.seed.map(|_| request.provenance).unwrap_or_default(),
-            lineage: if self.ops.has_lineages() { request.lineage } else { Lineage::default() },
+            lineage: request.lineage,
             queuing: request.queuing,
         })
     }

@@ -162,14 +162,10 @@ impl<O: Ops> Finish<O> {
     /// Has this root listed as failed, because no client has got its error. Returns false if somebody knows
     /// of it anyway: a parent, or the person who has cancelled it. That person does not know of a side effect
     /// that is in doubt. A child is still listed if its parent turns out to have ended.
-    ///
-    /// `is_readable` says whether the engine knows that all nodes can read a Finish with writes. A seed shows
-    /// that, too. But a root has none if the root that has started it began before an upgrade.
-    pub fn list_as(&mut self, failure: Failure, is_readable: bool) -> bool {
+    pub fn list_as(&mut self, failure: Failure) -> bool {
         let Attempt { identity, carried, .. } = &*self.attempt;
         let is_known = carried.cancellation == Cancellation::Told && !failure.is_in_doubt;
-        let is_readable = is_readable || identity.seed.is_some();
-        self.failure = (!is_known && is_readable).then(|| Box::new(failure));
+        self.failure = (!is_known).then(|| Box::new(failure));
         !is_known && !matches!(identity.launch, Launch::ChildOf(_))
     }
 
@@ -196,7 +192,7 @@ impl<O: Ops> Finish<O> {
     /// it cannot.
     pub async fn forget_children(&mut self, keys: &[Vec<u8>]) -> ProtocolResult<bool, O> {
         let ops = &self.attempt.ops;
-        if keys.len() > CHILDREN_MAX || !ops.has_lineages() {
+        if keys.len() > CHILDREN_MAX {
             return Ok(false);
         }
 

@@ -126,7 +126,7 @@ pub async fn stand_in<O: Ops>(
     };
 
     // The Finish deletes as many pieces of journals as there may be.
-    let pieces = vec![0; if ops.has_lineages() { PIECES_MAX } else { 0 }];
+    let pieces = vec![0; PIECES_MAX];
     let failures = Failures { error, ..Failures::default() };
     Ok(Image {
         init,

@@ -11,7 +11,7 @@ use crate::ops::{Base, Written};
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
 use crate::step_log::{Step, load, parse};
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop, ids, patches};
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop, ids};
 
 /// Reads `object` as it was at `cursor`: from its last write record up to there, or else from its base.
 pub(crate) async fn read<O: Ops>(
@@ -96,8 +96,7 @@ pub(crate) async fn record<O: Ops>(
         .step(async |attempt, place| {
             let stored = match value {
                 Some(value) => {
-                    let id =
-                        || patches::id_of_write(&attempt.ops, ids::value_id(run, instance, place));
+                    let id = || attempt.ops.id_of_write(ids::value_id(run, instance, place));
                     Some(attempt.store_value(object, id, value).await?) // R2
                 }
                 None => None,

@@ -104,9 +104,9 @@ impl<O: Ops> Attempt<O> {
     }
 }
 
-/// The lineage of the run that follows the run `before` (N1). A root that has begun before all nodes knew
-/// lineages gets one here. Its earlier names are in its journals or its history, and so stay.
-pub(crate) fn after_run<O: Ops>(ops: &O, lineage: Lineage, before: RunId) -> Lineage {
-    let is_known = lineage.first_run.is_none() && ops.has_lineages() && !broken!(NamesFollowRun);
-    Lineage { first_run: lineage.first_run.or(is_known.then_some(before)), ..lineage }
+/// The lineage of the run that follows the run `before` (N1). A root of a release without lineages gets
+/// one here. Its earlier names are in its journals or its history, and so stay.
+pub(crate) fn after_run(lineage: Lineage, before: RunId) -> Lineage {
+    let first_run = lineage.first_run.or(Some(before).filter(|_| !broken!(NamesFollowRun)));
+    Lineage { first_run, ..lineage }
 }

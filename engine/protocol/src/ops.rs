@@ -236,17 +236,11 @@ pub trait Ops {
     /// The position up to which the local index has applied the committed log.
     fn applied(&self) -> SeqNum;
 
-    /// Whether all nodes are known to speak the version [`LINEAGES`](halfmoon_wire::version::LINEAGES).
-    fn has_lineages(&self) -> bool;
-
-    /// The same for the version [`PATCHES`](halfmoon_wire::version::PATCHES).
-    fn has_patches(&self) -> bool;
-
-    /// The same for the version [`STORED_PATCHES`](halfmoon_wire::version::STORED_PATCHES).
-    fn has_stored_patches(&self) -> bool;
-
-    /// The same for the version [`FOLLOWING`](halfmoon_wire::version::FOLLOWING).
-    fn has_following(&self) -> bool;
+    /// The id under which a write stores its value, if each attempt of its step has the id `of_step` for that
+    /// (P7 in `patches.rs`).
+    fn id_of_write(&self, of_step: ValueId) -> ValueId {
+        crate::ids::patchable(of_step, self.nonce())
+    }
 
     /// The same for the version [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS).
     fn has_checked_writes(&self) -> bool;

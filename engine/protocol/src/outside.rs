@@ -9,8 +9,10 @@
 //! - D2. Where cells have the objects, a record comes first, and its position is the rank of the writes. So
 //!   they are above all writes that have ended, and below those of later roots (W3).
 //! - D3. During a switch, the writes go to both places (X2).
+//! - D4. An import adds objects only where there are none. If the log has them, its record counts only if
+//!   nobody has written one of them since it has looked.
 
-use halfmoon_wire::{InstanceId, SeqNum, ValueId, WriteRank};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId, WriteRank};
 
 use crate::change::{self, Writes};
 use crate::halfmoon_read::last_written;
@@ -54,13 +56,36 @@ pub async fn begin_writes<O: Ops>(
     objects: &[(Object, Option<O::Value>)],
     at: SeqNum,
 ) -> ProtocolResult<Option<WriteRank>, O> {
+    // An append without conditions has no conflict.
+    begin_if(ops, table, objects, at, Vec::new()).await?.ok_or(Stop::RootGone)
+}
+
+/// Like [`begin_writes`] for objects that were read at `at` (D4). `None`: one of them has changed since.
+pub async fn begin_unless_changed<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    objects: &[(Object, Option<O::Value>)],
+    at: SeqNum,
+) -> ProtocolResult<Option<Option<WriteRank>>, O> {
+    let conditions = objects.iter().map(|(object, _)| change::unchanged(object, at));
+    begin_if(ops, table, objects, at, conditions.collect()).await
+}
+
+async fn begin_if<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    objects: &[(Object, Option<O::Value>)],
+    at: SeqNum,
+    conditions: Vec<Condition>,
+) -> ProtocolResult<Option<Option<WriteRank>>, O> {
+    let append = async |writes| change::append(ops, Body::Change { writes }, conditions, at).await;
     assert_rule!(objects.len() <= writes_max(table), "D1: a record has a tag for each object");
     let rank_at = |cursor| WriteRank { cursor, counter: 0, instance: InstanceId(ops.nonce()) };
     if table.effective() == Protocol::Unlogged {
-        return Ok(Some(rank_at(SeqNum(ops.clock_ns())))); // U2
+        return Ok(Some(Some(rank_at(SeqNum(ops.clock_ns()))))); // U2
     }
     if !table.is_in_log() && table.switching.is_none() {
-        return Ok(Some(rank_at(append(ops, Writes::new(), at).await?))); // D2
+        return Ok(append(Writes::new()).await?.map(|seq| Some(rank_at(seq)))); // D2
     }
 
     let logged = objects.iter().map(|(_, value)| external::to_log(ops, table, value.clone()));
@@ -72,11 +97,5 @@ pub async fn begin_writes<O: Ops>(
         writes = writes.into_iter().flat_map(with_mark).collect();
     }
 
-    let seq = append(ops, writes, at).await?;
-    Ok(table.switching.map(|_| switching::rank_of(seq))) // D3
-}
-
-async fn append<O: Ops>(ops: &O, writes: Writes, at: SeqNum) -> ProtocolResult<SeqNum, O> {
-    // An append without conditions has no conflict.
-    change::append(ops, Body::Change { writes }, Vec::new(), at).await?.ok_or(Stop::RootGone)
+    Ok(append(writes).await?.map(|seq| table.switching.map(|_| switching::rank_of(seq)))) // D3
 }

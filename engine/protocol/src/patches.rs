@@ -86,7 +86,6 @@ impl<O: Ops> Attempt<O> {
     /// Reads no more than the length of a large value, for the open transaction.
     async fn read_len_if_large(&mut self, object: &Object) -> ProtocolResult<Option<usize>, O> {
         let Some(open) = &self.transaction else { return Err(Refused::NoTransaction.into()) };
-        let at = open.frame.reads_log_at();
         let len = if self.is_before_checkpoint() {
             self.len_before_checkpoint(object)
         } else {
@@ -104,7 +103,7 @@ impl<O: Ops> Attempt<O> {
             transaction::note_read(self, object.clone())?; // P2
         }
         if !broken!(RangeNotInHistory) {
-            self.note_len(object.clone(), len, at);
+            self.note_len(object.clone(), len);
         }
         Ok(Some(len))
     }
@@ -139,7 +138,7 @@ impl<O: Ops> Attempt<O> {
         frame: &Frame<O::Value>,
         object: &Object,
     ) -> ProtocolResult<Option<Stored>, O> {
-        if self.is_before_checkpoint() || !self.ops.has_patches() {
+        if self.is_before_checkpoint() {
             return Ok(None);
         }
         let at = frame.reads_log_at();
@@ -167,11 +166,10 @@ impl<O: Ops> Attempt<O> {
         inline_max: usize,
     ) -> ProtocolResult<Option<Change>, O> {
         let Some(change) = written.changes.merged() else { return Ok(None) };
-        let has_stored_patches = self.ops.has_stored_patches();
         let form = match written.whole {
             Whole::Read => self.stored_form(frame, object).await?,
-            Whole::Stored { id, .. } if has_stored_patches => Some(Stored::Large(id)),
-            Whole::Stored { .. } | Whole::Held(_) => None,
+            Whole::Stored { id, .. } => Some(Stored::Large(id)),
+            Whole::Held(_) => None,
         };
         let (id, basis, patch) = match form {
             Some(Stored::Patched(last)) if broken!(PatchNotCumulative) => {
@@ -186,12 +184,9 @@ impl<O: Ops> Attempt<O> {
         let fits_record = bytes <= inline_max.min(len / VALUE_PART);
         let basis = match basis {
             Some(basis) => basis,
-            None if has_stored_patches => {
+            None => {
                 let digest = self.load(object, &Stored::Large(id)).await?.digest();
                 Basis { digest, stored_patch: None }
-            }
-            None => {
-                return Ok(fits_record.then_some(Change::InRecord(Patched { id, basis, patch })));
             }
         };
         let repeated_max = REPEATED_BYTES.max(REPEATS_MAX * change.as_bytes().len());
@@ -254,10 +249,4 @@ pub(crate) async fn load<O: Ops>(
 
 async fn load_patch<O: Ops>(ops: &O, object: &Object, id: ValueId) -> ProtocolResult<Patch, O> {
     ops.get_patch(object, id).await.map_err(Stop::Ops)?.ok_or(Stop::SnapshotTooOld)
-}
-
-/// The id under which a write stores its value, if each attempt of its step has the id `of_step` for that
-/// (P7).
-pub(crate) fn id_of_write<O: Ops>(ops: &O, of_step: ValueId) -> ValueId {
-    if ops.has_patches() { ids::patchable(of_step, ops.nonce()) } else { of_step }
 }

@@ -46,8 +46,7 @@ impl<O: Ops> Attempt<O> {
         piece_bytes: usize,
         carried: &mut Carried,
     ) -> ProtocolResult<Writes, O> {
-        let short_bytes =
-            if self.ops.has_lineages() { piece_bytes / TAIL_PART } else { piece_bytes };
+        let short_bytes = piece_bytes / TAIL_PART;
         let is_long = journals.len() > short_bytes.max(BEGINNING_BYTES);
         let rest = if is_long { &journals[BEGINNING_BYTES..] } else { &[] };
         let pieces = cut(rest, piece_bytes).into_iter();

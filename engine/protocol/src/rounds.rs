@@ -33,11 +33,10 @@ impl Identity {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Whether the function is told of a cancel at the end of its round (K5). `is_readable` says whether all
-    /// engines expect that step there.
-    pub async fn is_told_at_end_of_round(&mut self, is_readable: bool) -> ProtocolResult<bool, O> {
+    /// Whether the function is told of a cancel at the end of its round (K5).
+    pub async fn is_told_at_end_of_round(&mut self) -> ProtocolResult<bool, O> {
         self.prepare_end_of_round().await?;
-        let is_due = is_readable && self.cancellation().await? == Cancellation::Asked;
+        let is_due = self.cancellation().await? == Cancellation::Asked;
         if !is_due && self.peek().await?.is_none() {
             return Ok(false);
         }

@@ -94,7 +94,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(Ok(result));
         }
 
-        // A seed shows that all nodes can read a record with a name.
+        // The records of a root without a seed have no names.
         let logged_name = name.filter(|_| self.identity.seed.is_some());
         loop {
             let own = &result;

@@ -417,7 +417,7 @@ pub(crate) async fn store_all<'a, O: Ops<Value: 'a>>(
     for (object, value) in values {
         let stored = value.map(|value| {
             inline(value, inline_max).unwrap_or_else(|| {
-                let id = patches::id_of_write(ops, id_of(object));
+                let id = ops.id_of_write(id_of(object));
                 large.push((object, id, value));
                 Stored::Large(id)
             })

@@ -355,7 +355,7 @@ async fn wake_record<O: Ops>(
     let root = image.init.root;
     let (run, own) = (ids::run_after(image.run, horizon), Object::of_instance(root));
 
-    let lineage = lineage::after_run(ops, image.init.lineage, image.run);
+    let lineage = lineage::after_run(image.init.lineage, image.run);
     let mut init = Init { cursor: Some(horizon), lineage, ..image.init };
     if let Stored::Inline(input) = &init.input {
         let (id, input) = (ids::input_value_id(run), ops.inline(input));

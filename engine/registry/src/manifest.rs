@@ -3,7 +3,6 @@
 use halfmoon_channel::RunsAs;
 pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
 use halfmoon_wire::payload::KeptFor;
-use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, QUESTIONS, SAFE_DEFAULTS, SEEDS, WAITING};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
@@ -179,6 +178,9 @@ pub struct Manifest {
     /// The name of the program, such as that of its file. The engine sets this, whatever a program says.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<String>,
+    /// The SDK of the program, such as `rust 0.9.0`. Deployments before 0.9.0 have not recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sdk: Option<String>,
 }
 
 /// The payload of a registry record: a binary has become the current version of its functions.
@@ -205,7 +207,7 @@ pub struct Deploy {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removes: Vec<String>,
     /// Whether only the functions and tables that exist after the deployment count towards the limits of the
-    /// cluster. Engines know this from the lane version [`TROUBLES`](halfmoon_wire::version::TROUBLES) on.
+    /// cluster. Records before lane version 10 lack it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_limits: bool,
     /// The [variables](crate::variables) that are stored with the binary.
@@ -336,37 +338,10 @@ impl Manifest {
         self.functions.iter().any(|function| function.queue.is_some())
     }
 
-    /// The newest lane version that a declaration needs, and what is possible from that version on. An engine
-    /// of an earlier release may skip such a declaration. So the command asks it for its version first, and
-    /// an engine waits until all nodes have that version.
+    /// Whether a declaration needs lane version [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS).
     #[must_use]
-    pub fn needs(&self) -> Option<(u16, &'static str)> {
-        let webhooks = || self.functions.iter().filter_map(|spec| spec.webhook.as_deref());
-        let newest_first = [
-            (
-                self.functions.iter().any(|spec| spec.keep_keys_s.is_some() || spec.latest_only),
-                SAFE_DEFAULTS,
-                "functions have `keep_keys` or `latest_only`",
-            ),
-            (self.functions.iter().any(|spec| spec.private), QUESTIONS, "functions are private"),
-            (self.has_queues(), LINEAGES, "functions are in queues"),
-            (
-                webhooks().any(|it| it.key_field().is_some()),
-                LINEAGES,
-                "webhooks take keys from a field",
-            ),
-            (self.has_waits(), WAITING, "functions wait"),
-            (webhooks().next().is_some(), SEEDS, "webhooks are deployed"),
-            (self.functions.iter().any(|spec| spec.interpreted), SEEDS, "bundles are deployed"),
-            (
-                self.tables.iter().any(|it| it.store.is_some()),
-                EXTERNAL_TABLES,
-                "tables are in a store",
-            ),
-        ];
-        newest_first
-            .into_iter()
-            .find_map(|(is_used, version, what)| is_used.then_some((version, what)))
+    pub fn needs_safe_defaults(&self) -> bool {
+        self.functions.iter().any(|spec| spec.keep_keys_s.is_some() || spec.latest_only)
     }
 
     /// The name of a webhook that anybody may call, if there is one.

@@ -414,6 +414,13 @@ impl Registry {
         versions.rfind(|(_, function)| function.version == version).map(|(seq, _)| *seq)
     }
 
+    /// The position of the deployment of a function's current version, if that has recorded its SDK.
+    pub fn deployed_with_sdk_at(&self, name: &FunctionName) -> Option<SeqNum> {
+        let version = self.function(name, SeqNum::MAX)?.version;
+        let release = self.releases.get(&(name.namespace().to_owned(), version))?;
+        release.deploy.manifest.sdk.is_some().then_some(release.seq)
+    }
+
     /// The position of the last deployment up to `cursor`.
     pub fn deployment_at(&self, cursor: SeqNum) -> Option<SeqNum> {
         let count = self.deployments.partition_point(|seq| *seq <= cursor);

@@ -45,7 +45,7 @@ use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
 use halfmoon_wire::payload::Lineage;
-use halfmoon_wire::version::{LINEAGES, REPAIRS, SAFE_DEFAULTS};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use ages::Ages;
@@ -66,13 +66,11 @@ use stores::{StoreParts, Stores};
 use tail_lease::TailLease;
 use trace::Spans;
 
-/// How often an engine asks at the least whether an upgrade has ended, in ns.
-const UPGRADE_CHECK_NS: u64 = 1_000_000_000;
 /// How long a command waits until all nodes speak a lane version, in ns. Nodes agree on a version within
 /// this time after the last one has started. If it passes, some of them run an older release.
-pub(crate) const AGREE_WITHIN_NS: u64 = 15_000_000_000;
+const AGREE_WITHIN_NS: u64 = 15_000_000_000;
 /// The pause between two looks while a command waits for that, in ns.
-pub(crate) const TRY_EVERY_NS: u64 = 200_000_000;
+const TRY_EVERY_NS: u64 = 200_000_000;
 /// The longest pause between two tries of an append before which other records have come, in ns.
 const CONFLICT_PAUSE_MAX_NS: u64 = 100_000_000;
 
@@ -173,7 +171,7 @@ pub struct Parts {
     /// [`PIECE_BYTES`](halfmoon_wire::limits::PIECE_BYTES).
     pub piece_bytes: usize,
     /// Values with more bytes than this are not put into records. Usually
-    /// [`INLINE_MAX_BYTES`](halfmoon_wire::limits::INLINE_MAX_BYTES). Earlier releases have a lower limit.
+    /// [`INLINE_MAX_BYTES`](halfmoon_wire::limits::INLINE_MAX_BYTES).  The simulator lowers it.
     pub inline_max_bytes: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
@@ -241,33 +239,17 @@ impl Base {
         Ok(())
     }
 
-    /// Asks for the active lane version until it is the newest one. The first pauses are short,
-    /// because a new cluster gets that version a moment after its start.
-    pub(crate) async fn wait_for_upgrade(self: Rc<Self>) {
-        let mut tries = 0;
-        while !self.log.is_version_active(REPAIRS) {
-            self.executor.sleep(self.backoff_ns(tries).min(UPGRADE_CHECK_NS)).await;
-            tries = tries.saturating_add(1);
-        }
-    }
-
     /// A lineage for a new root of a function, with the time for which that keeps its results.
     pub(crate) fn lineage_for(
         &self,
         function: &halfmoon_registry::Function,
         lineage: Lineage,
     ) -> Lineage {
-        let kept_for =
-            function.spec.kept_for().filter(|_| self.log.lane_version() >= SAFE_DEFAULTS);
+        let kept_for = function.spec.kept_for().filter(|_| self.has_safe_defaults());
         Lineage { kept_for, ..lineage }
     }
 
-    /// Whether all nodes are known to speak the version [`LINEAGES`].
-    pub(crate) fn has_lineages(&self) -> bool {
-        self.log.lane_version() >= LINEAGES
-    }
-
-    /// The same for the version [`SAFE_DEFAULTS`].
+    /// Whether all nodes are known to speak the version [`SAFE_DEFAULTS`].
     pub(crate) fn has_safe_defaults(&self) -> bool {
         self.log.lane_version() >= SAFE_DEFAULTS
     }

@@ -62,7 +62,6 @@ impl Engine {
         executor.spawn_reserved(external::run(base())).map(drop).ok();
         executor.spawn_reserved(tidy).map(drop).ok();
         executor.spawn(kept_filter::fill(base())).map(drop).ok();
-        executor.spawn(base().wait_for_upgrade()).map(drop).ok();
     }
 
     /// Lets the status and the metrics name the secrets that this engine cannot read. Only namespaces with a

@@ -133,6 +133,7 @@ fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
+        ("ImportOverwrites", cache::an_import_leaves_an_object_that_is_made_while_it_looks),
         ("TooOldIsAbsent", long::an_invocation_whose_snapshot_is_trimmed_starts_over),
         ("DeploymentTooLate", deployments::a_late_deployment_is_refused),
         (
@@ -143,7 +144,6 @@ fn each_planted_bug_is_found() {
             "ReachOfLatestDeployment",
             walls::a_later_deployment_does_not_change_the_reach_of_a_root_that_has_begun,
         ),
-        ("WallsBeforeUpgrade", walls::a_reach_counts_once_no_engine_of_an_older_release_is_left),
         ("StreakOutlastsSuccess", resting::a_failing_function_makes_no_quick_attempts),
         ("TrimmedChangeMissed", secrets::a_change_is_seen_before_and_after_its_trim),
         ("PlanByEngineClock", plans::an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone),

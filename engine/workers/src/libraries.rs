@@ -5,6 +5,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use halfmoon_registry::manifest::Version;
+use procfs::process::{MMPermissions, MMapPath, MemoryMaps};
+
+use crate::process_stat;
 
 /// The beginnings of the paths under which packages install libraries.
 const OF_HOST: [&str; 5] = ["/lib", "/usr/lib", "/usr/local/lib", "/nix/store/", "/gnu/store/"];
@@ -18,14 +21,15 @@ pub const LINK_STATICALLY: &str =
 /// The libraries that a worker has loaded, and that no package of the host has installed. Blocks.
 #[must_use]
 pub fn foreign_to_host(pid: u32, version: Version) -> Vec<String> {
-    let maps = std::fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-    foreign_in(&String::from_utf8_lossy(&maps), &version.to_string())
+    let maps = process_stat::read(pid.cast_signed(), "maps");
+    maps.map(|maps| foreign_in(&maps, &version.to_string())).unwrap_or_default()
 }
 
-/// `maps` has lines like `7f00-7f08 r-xp 00000000 08:01 42    /usr/lib/libc.so.6`.
-fn foreign_in(maps: &str, program: &str) -> Vec<String> {
-    let has_code = |line: &&str| line.split(' ').nth(1).is_some_and(|access| access.contains('x'));
-    let files = maps.lines().filter(has_code).filter_map(|line| line.get(line.find('/')?..));
+fn foreign_in(maps: &MemoryMaps, program: &str) -> Vec<String> {
+    let code = maps.iter().filter(|map| map.perms.contains(MMPermissions::EXECUTE));
+    let files = code.filter_map(|map| {
+        if let MMapPath::Path(path) = &map.pathname { path.to_str() } else { None }
+    });
     let foreign = files.filter(|file| {
         !OF_HOST.iter().any(|start| file.starts_with(start))
             && !Path::new(file).ends_with(program)
@@ -70,7 +74,8 @@ mod tests {
                     4-5 r-xp 0 08:01 4   /srv/my shop/libprices.so\n\
                     5-6 r-xs 0 00:01 5   /memfd:compiled (deleted)\n\
                     6-7 r-xp 0 00:00 0   [vdso]\n";
-        assert_eq!(foreign_in(maps, "abc"), ["/srv/my shop/libprices.so"]);
+        let maps = procfs::FromBufRead::from_buf_read(maps.as_bytes()).unwrap();
+        assert_eq!(foreign_in(&maps, "abc"), ["/srv/my shop/libprices.so"]);
     }
 
     #[test]

@@ -10,12 +10,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use halfmoon_channel::manifest::{self, PRINTED_MAX_BYTES};
-use halfmoon_registry::manifest::Manifest;
-use halfmoon_registry::variables::{self, Variables};
-use halfmoon_sandbox::{Options, Process, Sandbox};
+use halfmoon_registry::variables::Variables;
+use halfmoon_sandbox::{Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use crate::bundles::{self, Runnable, Runtimes};
+use crate::bundles::{self, Runnable};
 use crate::lines::lock;
 use crate::own_time::OwnTime;
 use crate::spawner::LEAKS_VARIABLE;
@@ -120,30 +119,6 @@ impl ManifestReader for SandboxedManifestReader {
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
         collect(&process, output, errors, bundles::START_WITHIN)
     }
-}
-
-/// The lane version that an engine has to know to take a program with all its declarations; 0 if every engine
-/// does. The program describes itself on this machine, in a sandbox, with variables written as `NAME=VALUE`.
-/// `scratch` is an empty directory. Blocks.
-pub fn lane_version_for(
-    program: &[u8],
-    variables: &[String],
-    runtimes: &Runtimes,
-    scratch: &Path,
-) -> Result<u16, Box<dyn std::error::Error + Send + Sync>> {
-    let options = Options { read: runtimes.paths_to_show(), ..Options::default() };
-    let reader = SandboxedManifestReader(Arc::new(Sandbox::new(&options)?));
-    let variables = variables::of(&variables::trailer(variables.iter().map(String::as_str))?);
-
-    let path = scratch.join("program");
-    let printed = if bundles::is_bundle(program) {
-        bundles::unpack(program, &path)?;
-        reader.read_manifest_of_bundle(&Runnable::open(&path, runtimes)?, variables)?
-    } else {
-        binaries::write_executable(&path, program)?;
-        reader.read_manifest(&path, variables)?
-    };
-    Ok(Manifest::parse(&printed)?.needs().map_or(0, |(version, _)| version))
 }
 
 /// The environment in which a program describes itself. Its functions and tables may depend on its variables.
@@ -271,7 +246,7 @@ mod tests {
     }
 
     fn reader() -> SandboxedManifestReader {
-        let options = Options::default();
+        let options = halfmoon_sandbox::Options::default();
         SandboxedManifestReader(Arc::new(Sandbox::new(&options).unwrap()))
     }
 

@@ -1,15 +1,10 @@
 //! What Linux says about a process or a thread in `/proc`.
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
+use procfs::FromBufRead;
+use procfs::process::{self, Process, SmapsRollup, StatFlags, Status};
 use rustix::process::Pid;
-
-/// The unit of times in `/proc`, on all architectures that Halfmoon runs on.
-const TICK_MS: u64 = 10;
-/// The flag of a process that has not run a program since it was forked (`PF_FORKNOEXEC`).
-const ONLY_FORKED: u64 = 0x40;
 
 /// The fields of a file `stat` that an engine needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,50 +33,52 @@ pub(crate) enum State {
 impl Stat {
     /// `None` if the process is gone.
     pub(crate) fn of(pid: Pid) -> Option<Self> {
-        Self::read(Path::new(&format!("/proc/{}", pid.as_raw_nonzero())))
+        Some(Process::new(pid.as_raw_pid()).ok()?.stat().ok()?.into())
     }
 
     /// One for each thread of a process.
     pub(crate) fn of_threads(pid: Pid) -> impl Iterator<Item = Self> {
-        let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()));
-        threads.into_iter().flatten().filter_map(|thread| Self::read(&thread.ok()?.path()))
-    }
-
-    fn read(directory: &Path) -> Option<Self> {
-        Self::parse(&String::from_utf8_lossy(&fs::read(directory.join("stat")).ok()?))
-    }
-
-    fn parse(text: &str) -> Option<Self> {
-        // The second field is the program's name in brackets. It may contain any character.
-        let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
-        // The fields have these numbers in proc_pid_stat(5).
-        let field = |number: usize| fields.get(number - 3).copied();
-        let count = |number| field(number)?.parse::<u64>().ok();
-        Some(Self {
-            state: match field(3)? {
-                "R" | "D" | "T" | "t" => State::NeedsMachine,
-                "Z" | "X" => State::Dead,
-                _ => State::Sleeps,
-            },
-            parent: field(4)?.parse().ok()?,
-            group: field(5)?.parse().ok()?,
-            is_only_forked: count(9)? & ONLY_FORKED != 0,
-            processor_time: Duration::from_millis((count(14)? + count(15)?) * TICK_MS),
-            start: count(22)?,
-            memory_sizes: [count(23)?, count(24)?],
-        })
+        let threads = Process::new(pid.as_raw_pid()).and_then(|process| process.tasks());
+        threads.into_iter().flatten().filter_map(|thread| Some(thread.ok()?.stat().ok()?.into()))
     }
 }
 
-/// The sum of some lines of a file such as `status`, in KiB. `None` if the file lacks the first of them.
-pub(crate) fn sum_kib(pid: Pid, file: &str, names: [&str; 2]) -> Option<u64> {
-    let bytes = fs::read(format!("/proc/{}/{file}", pid.as_raw_nonzero())).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
-    let [first, second] = names.map(|name| {
-        let count = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        count.trim().strip_suffix(" kB")?.parse::<u64>().ok()
-    });
-    Some(first? + second.unwrap_or(0))
+impl From<process::Stat> for Stat {
+    fn from(stat: process::Stat) -> Self {
+        let ticks = stat.utime + stat.stime;
+        Self {
+            state: match stat.state {
+                'R' | 'D' | 'T' | 't' => State::NeedsMachine,
+                'Z' | 'X' => State::Dead,
+                _ => State::Sleeps,
+            },
+            parent: stat.ppid,
+            group: stat.pgrp,
+            is_only_forked: stat.flags & StatFlags::PF_FORKNOEXEC.bits() != 0,
+            processor_time: Duration::from_millis(ticks * 1000 / procfs::ticks_per_second()),
+            start: stat.starttime,
+            memory_sizes: [stat.vsize, stat.rss],
+        }
+    }
+}
+
+/// Parses a file of a process. `procfs` refuses a name that is not UTF-8, and a function chooses its names.
+pub(crate) fn read<T: FromBufRead>(pid: i32, file: &str) -> Option<T> {
+    let bytes = std::fs::read(format!("/proc/{pid}/{file}")).ok()?;
+    T::from_buf_read(String::from_utf8_lossy(&bytes).as_bytes()).ok()
+}
+
+/// The memory of a process without its files, in KiB. It includes what is swapped out.
+pub(crate) fn whole_kib(pid: Pid) -> Option<u64> {
+    let status: Status = read(pid.as_raw_pid(), "status")?;
+    Some(status.rssanon? + status.vmswap.unwrap_or(0))
+}
+
+/// The same, with only its share of the pages that other processes have, too.
+pub(crate) fn share_kib(pid: Pid) -> Option<u64> {
+    let all: SmapsRollup = read(pid.as_raw_pid(), "smaps_rollup")?;
+    let bytes = &all.memory_map_rollup.0.first()?.extension.map;
+    Some((bytes.get("Pss_Anon")? + bytes.get("SwapPss").unwrap_or(&0)) / 1024)
 }
 
 #[cfg(test)]
@@ -89,18 +86,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_name_of_a_program_may_look_like_other_fields() {
-        let text = "7 (a) Z 1 (b) D 5 6 6 0 -1 4194368 90 0 0 0 30 12 0 0 20 0 1 0 8000 4096 3 0\n";
-        let expected = Stat {
-            state: State::NeedsMachine,
-            parent: 5,
-            group: 6,
-            is_only_forked: true,
-            processor_time: Duration::from_millis(420),
-            start: 8000,
-            memory_sizes: [4096, 3],
+    fn a_process_is_weighed_whatever_its_name() {
+        let named = || {
+            rustix::thread::set_name(c"\xff) Z 1 (:").unwrap();
+            let own = rustix::thread::gettid();
+            assert_eq!(Stat::of(own).unwrap().state, State::NeedsMachine);
+            assert!(whole_kib(own).unwrap() > 0 && share_kib(own).unwrap() > 0);
         };
-        assert_eq!(Stat::parse(text), Some(expected));
-        assert_eq!(Stat::parse("7 (a) R 1"), None);
+        std::thread::spawn(named).join().unwrap();
     }
 }

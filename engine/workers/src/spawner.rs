@@ -40,9 +40,6 @@ use path_watch::PathWatch;
 /// The pause between two checks of the workers and their descendants. A function that allocates as fast as it
 /// can gains about 100 MiB in that time.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// Gives the threads of a Rust program 8 MiB of stack, unless it chooses a size. Older SDKs do not choose one
-/// for async functions, which would get a quarter of the stack of other functions.
-const STACK_VARIABLE: (&str, &str) = ("RUST_MIN_STACK", "8388608");
 /// A build with AddressSanitizer looks for leaks at its end. That needs ptrace, which the sandbox refuses,
 /// and so the program would fail.
 pub(crate) const LEAKS_VARIABLE: (&str, &str) = ("LSAN_OPTIONS", "detect_leaks=0");
@@ -363,9 +360,8 @@ impl SpawnerThread {
         label: Label,
         within: Duration,
     ) -> io::Result<Child> {
-        let mut environment: Vec<(OsString, OsString)> = [STACK_VARIABLE, LEAKS_VARIABLE]
-            .map(|(name, value)| (name.into(), value.into()))
-            .into();
+        let mut environment: Vec<(OsString, OsString)> =
+            vec![(LEAKS_VARIABLE.0.into(), LEAKS_VARIABLE.1.into())];
         for name in INHERITED_VARIABLES {
             let usual = (name == SPIN_ENV && !self.rations.may_poll).then(|| "0".into());
             if let Some(value) = std::env::var_os(name).or(usual) {

@@ -96,6 +96,8 @@ struct PendingRequest {
 /// What a look at a worker has found that needs an action.
 enum Finding {
     Greeted,
+    /// The hello has named this SDK, which engines decline.
+    Outdated(Version, String),
     /// The worker has not said hello in this time.
     Silent(Duration),
     Broken(SendError),
@@ -301,8 +303,10 @@ impl Workers {
                 .and_then(|()| process.send_delayed_answers(&self.metrics));
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => {
-                    self.blame.borrow_mut().note_start(process.version, true);
-                    findings.push((*id, Finding::Greeted));
+                    let (version, outdated) = (process.version, process.outdated_sdk.take());
+                    self.blame.borrow_mut().note_start(version, outdated.is_none());
+                    let outdated = outdated.map(|sdk| Finding::Outdated(version, sdk));
+                    findings.push((*id, outdated.unwrap_or(Finding::Greeted)));
                 }
                 Ok(()) => {
                     if let Some(time) = process.silent_for() {
@@ -323,6 +327,7 @@ impl Workers {
         for (id, finding) in findings {
             match finding {
                 Finding::Greeted => self.pool.borrow_mut().ready(id),
+                Finding::Outdated(version, sdk) => self.kill_outdated(id, version, &sdk),
                 Finding::Silent(time) => self.kill_silent(id, time),
                 Finding::Broken(error) => self.kill_broken(id, &error),
             }

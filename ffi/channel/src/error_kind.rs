@@ -5,8 +5,6 @@
 
 use halfmoon_wire::wait::child;
 
-use crate::message::Cause;
-
 /// The kind of an error with which a function or a side effect has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
@@ -121,22 +119,6 @@ pub fn without_advice(refusal: &str) -> &str {
     refusal.split_once("; ").map_or(refusal, |(reason, _)| reason)
 }
 
-/// Why an attempt has failed whose SDK is older than 0.7.0, and so says that only in the text of its retry.
-/// `unknown_name` is the last refusal of a name that the attempt has got.
-#[must_use]
-pub fn cause_in_words(retry: &str, unknown_name: Option<&str>) -> Cause {
-    let unread = ["call has succeeded, but", "has happened, and is not made again"];
-    if unknown_name.is_some_and(|refusal| retry.contains(without_advice(refusal))) {
-        Cause::UnknownName
-    } else if retry.contains(EXACT_JSON) {
-        Cause::InexactJson
-    } else if unread.iter().any(|words| retry.contains(words)) {
-        Cause::UnreadResult
-    } else {
-        Cause::Other
-    }
-}
-
 /// Whether the error of a function that has made no operation says that its input does not parse. All
 /// released SDKs say it in these words, so the rule for such inputs also holds for their programs.
 #[must_use]
@@ -162,25 +144,5 @@ mod tests {
             }
         }
         assert_eq!(ErrorKind::Plain.mark_text("sold out"), "sold out");
-    }
-
-    #[test]
-    fn the_retries_of_release_0_6_have_their_causes() {
-        let refusal = "table \"t\" was not declared when this call began; declare it (App::table)";
-        let quoted = "table \"t\" was not declared when this call began; declare it (app.table)";
-        for (retry, unknown_name, cause) in [
-            (quoted, Some(refusal), Cause::UnknownName),
-            (quoted, None, Cause::Other),
-            ("it was away when this call began", Some(refusal), Cause::Other),
-            (
-                "the value is not a valid JSON value that can be read back: NaN",
-                None,
-                Cause::InexactJson,
-            ),
-            ("a call has succeeded, but the value is not a valid …", None, Cause::UnreadResult),
-            ("… The side effect has happened, and is not made again", None, Cause::UnreadResult),
-        ] {
-            assert_eq!(cause_in_words(retry, unknown_name), cause, "{retry}");
-        }
     }
 }

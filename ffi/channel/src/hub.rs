@@ -39,16 +39,6 @@ pub(crate) struct Hub {
     receiving: Mutex<Receiving>,
     /// The engine's process. If it dies, this process must end. `None` if the engine is in this process.
     parent: Option<Pid>,
-    /// Whether the engine can give this worker several invocations at once.
-    pub(crate) supports_many: bool,
-    /// Whether the engine takes names of side effects.
-    pub(crate) takes_effect_names: bool,
-    /// Whether the engine knows limits of steps.
-    pub(crate) knows_step_limits: bool,
-    pub(crate) knows_releases: bool,
-    pub(crate) knows_causes: bool,
-    /// Whether the engine knows `WriteAt`.
-    pub(crate) knows_ranges: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -113,12 +103,6 @@ impl Hub {
         };
         Self {
             buffers: WorkerBuffers::new(Arc::clone(&mapping), layout, views),
-            supports_many: Layout::supports_many_invocations(&mapping),
-            takes_effect_names: Layout::takes_effect_names(&mapping),
-            knows_step_limits: Layout::knows_step_limits(&mapping),
-            knows_releases: Layout::knows_releases(&mapping),
-            knows_causes: Layout::knows_causes(&mapping),
-            knows_ranges: Layout::knows_ranges(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

@@ -31,31 +31,15 @@ use crate::sys::Mapping;
 /// an engine and a worker that runs one invocation at a time.
 pub const LAYOUT_VERSION: u32 = 2;
 
-/// Version of the messages between an engine and a worker that runs several invocations at once. Both sides
-/// say whether they support this version: the engine in the header, and the worker in its hello.
+/// Version of the messages between an engine and a worker that runs several invocations at once. The worker
+/// names it in its hello.
 pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 
-/// From this version of the messages on, a side effect may have a name, and a function may wait. The engine
-/// names this version in the header. The worker does not name it in its hello.
-const NAMED_EFFECTS_VERSION: u32 = 5;
-
-/// From this version of the messages on, the engine knows the operations from `LimitNext` on. It is named in
-/// the same way.
-const STEP_LIMITS_VERSION: u32 = 6;
-
-/// The same for the operations from `AboutNext` on.
-const RELEASES_VERSION: u32 = 7;
-
-/// The same for the operations from `Failing` on.
-const CAUSES_VERSION: u32 = 8;
-
-/// The same for `WriteAt`. A worker names this version in its hello if it has mapped the engine's
-/// [views](crate::ViewMemory).
+/// A worker names this version in its hello if it has mapped the engine's [views](crate::ViewMemory).
 pub(crate) const VIEWS_VERSION: u32 = 9;
 
-/// From this version of the messages on, the request of a wait may have a length. The worker does not name it
-/// in its hello.
-const LENGTHS_VERSION: u32 = 10;
+/// The oldest version of the messages that an engine may name in the header. It is that of 0.8.0.
+const ENGINE_VERSION_MIN: u32 = 10;
 
 /// From this version of the messages on, a worker sends `NoteUndo`, and asks before each side effect. It
 /// names the version in the word [`WORKER_VERSION`]. The engine also knows the operations for SQL steps.
@@ -70,7 +54,7 @@ const HEADER_BYTES: usize = 4096;
 const RING_WORDS: usize = RING_BYTES / WORD;
 const CACHE_LINE_WORDS: usize = 64 / WORD;
 /// The worker sets a bit of this word for each slot whose thread the host has refused. If that of the first
-/// slot is set, the worker cannot run anything, and ends. An engine of [`VIEWS_VERSION`] reads the word.
+/// slot is set, the worker cannot run anything, and ends.
 pub(crate) const WITHOUT_THREAD: usize = 6;
 const _: () = assert!(THREADS_MAX <= u64::BITS);
 /// Before its hello, the worker writes the newest version of the messages that it knows into this word. Those
@@ -124,8 +108,7 @@ pub(crate) fn sleep_word(slot: Slot) -> usize {
     }
 }
 
-/// The index of the word with the newest version of the messages that the engine knows. Older engines leave
-/// it at 0.
+/// The index of the word with the newest version of the messages that the engine knows.
 const MESSAGE_VERSION_WORD: usize = 5;
 
 /// The number of words in each ring.
@@ -154,6 +137,9 @@ pub enum LayoutError {
         /// The layout of this program.
         ours: u32,
     },
+    /// The engine does not know all messages that this program sends.
+    #[error("this program needs an engine of Halfmoon 0.8.0 or later: upgrade the cluster")]
+    OldEngine,
     /// The sizes contradict each other.
     #[error("the channel's header contradicts its size")]
     Sizes,
@@ -209,41 +195,6 @@ impl Layout {
         words[0].store(MAGIC, Ordering::Release);
     }
 
-    /// Whether the engine that wrote this header can give a worker several invocations at once.
-    pub(crate) fn supports_many_invocations(mapping: &Mapping) -> bool {
-        Self::knows(mapping, MANY_INVOCATIONS_VERSION)
-    }
-
-    /// Whether the engine that wrote this header takes names of side effects.
-    pub(crate) fn takes_effect_names(mapping: &Mapping) -> bool {
-        Self::knows(mapping, NAMED_EFFECTS_VERSION)
-    }
-
-    /// Whether the engine that wrote this header knows limits of steps.
-    pub(crate) fn knows_step_limits(mapping: &Mapping) -> bool {
-        Self::knows(mapping, STEP_LIMITS_VERSION)
-    }
-
-    /// Whether the engine that wrote this header knows the operations from `AboutNext` on.
-    pub(crate) fn knows_releases(mapping: &Mapping) -> bool {
-        Self::knows(mapping, RELEASES_VERSION)
-    }
-
-    /// Whether the engine that wrote this header knows the operations from `Failing` on.
-    pub(crate) fn knows_causes(mapping: &Mapping) -> bool {
-        Self::knows(mapping, CAUSES_VERSION)
-    }
-
-    /// Whether the engine that wrote this header knows `WriteAt`.
-    pub(crate) fn knows_ranges(mapping: &Mapping) -> bool {
-        Self::knows(mapping, VIEWS_VERSION)
-    }
-
-    /// Whether the engine that wrote this header takes the length of a wait.
-    pub(crate) fn knows_lengths(mapping: &Mapping) -> bool {
-        Self::knows(mapping, LENGTHS_VERSION)
-    }
-
     /// Whether the engine that wrote this header knows `NoteUndo`.
     pub(crate) fn knows_undos(mapping: &Mapping) -> bool {
         Self::knows(mapping, UNDOS_VERSION)
@@ -263,6 +214,10 @@ impl Layout {
         let field = |index: usize| words[index].load(Ordering::Relaxed);
         if field(1) != u64::from(LAYOUT_VERSION) {
             return Err(LayoutError::Version { theirs: field(1), ours: LAYOUT_VERSION });
+        }
+
+        if !Self::knows(mapping, ENGINE_VERSION_MIN) {
+            return Err(LayoutError::OldEngine);
         }
 
         let arena_bytes = usize::try_from(field(4)).map_err(|_| LayoutError::Sizes)?;

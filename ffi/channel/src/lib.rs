@@ -52,7 +52,7 @@ pub use arena::{AllocError, Arena, BadBuffer, Buffer};
 pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
-pub use error_kind::{EXACT_JSON, ErrorKind, cause_in_words, is_unfit_input, without_advice};
+pub use error_kind::{EXACT_JSON, ErrorKind, is_unfit_input, without_advice};
 #[doc(hidden)]
 pub use halfmoon_wire::broken;
 pub use halfmoon_wire::{many, names, scan, wait};

@@ -12,7 +12,7 @@
 //! The engine handles the operations of an invocation in the order in which they are in the ring. It may
 //! answer them in any order. Request ids count up by one, across all invocations of a worker.
 //!
-//! A worker can run several invocations at once, if both sides know version [`MANY_INVOCATIONS_VERSION`] of
+//! A worker can run several invocations at once, if it names at least version [`MANY_INVOCATIONS_VERSION`] of
 //! the messages. Each invocation then has a [`Slot`], and this conversation goes on in each slot. A message
 //! names its slot, unless that is the first one. With version 2, a worker runs one invocation at a time.
 //!

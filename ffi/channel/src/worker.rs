@@ -17,7 +17,7 @@ use crate::arena::{AllocError, Buffer};
 use crate::codec::TooLong;
 use crate::engine::Inheritance;
 use crate::hub::{Hub, ROOM_RETRY_PAUSE};
-use crate::layout::{LAYOUT_VERSION, Layout, LayoutError, MANY_INVOCATIONS_VERSION, VIEWS_VERSION};
+use crate::layout::{Layout, LayoutError, MANY_INVOCATIONS_VERSION, VIEWS_VERSION};
 use crate::limits::{BUFFER_ALIGN_BYTES, INLINE_MAX_BYTES, TEXT_MAX_BYTES};
 use crate::message::{Data, Finish, Level, Operation, Request, Slot, ToWorker};
 use crate::operation::OutcomeOf;
@@ -266,11 +266,8 @@ impl WorkerSide {
         let views = views.and_then(|fd| ReadOnlyMapping::open(fd.as_fd()).ok());
         let hub = Hub::new(Arc::new(mapping), layout, views, doorbell, parent);
 
-        let version = match (hub.buffers.takes_views(), hub.supports_many) {
-            (true, _) => VIEWS_VERSION,
-            (false, true) => MANY_INVOCATIONS_VERSION,
-            (false, false) => LAYOUT_VERSION,
-        };
+        let version =
+            if hub.buffers.takes_views() { VIEWS_VERSION } else { MANY_INVOCATIONS_VERSION };
         let sender = Sender { hub: Arc::new(hub), slot: Slot::FIRST };
         sender.send(&Request::Hello { version, sdk })?;
         Ok(Self::new(sender))
@@ -280,11 +277,10 @@ impl WorkerSide {
         Self { sender, waiting: Waiting::from_env() }
     }
 
-    /// The side for async functions. `None` if the engine lets only one invocation run at a time.
+    /// The side for async functions.
     #[must_use]
-    pub fn tasks(&self) -> Option<TaskSide> {
-        let hub = &self.sender.hub;
-        hub.supports_many.then(|| TaskSide { hub: Arc::clone(hub), waiting: Waiting::from_env() })
+    pub fn tasks(&self) -> TaskSide {
+        TaskSide { hub: Arc::clone(&self.sender.hub), waiting: Waiting::from_env() }
     }
 
     /// Waits for the engine's next message.
@@ -370,21 +366,18 @@ impl Sender {
         self.slot
     }
 
-    /// The side for the thread with this number. `None` if a worker cannot have that many threads, or if the
-    /// engine lets only one invocation run at a time.
+    /// The side for the thread with this number. `None` if a worker cannot have that many threads.
     #[must_use]
     pub fn thread(&self, number: u32) -> Option<WorkerSide> {
         let slot = Slot::from_number(number).filter(|slot| slot.thread().is_some())?;
-        self.hub.supports_many.then(|| WorkerSide::new(self.for_slot(slot)))
+        Some(WorkerSide::new(self.for_slot(slot)))
     }
 
     /// Tells the engine that the host has refused the thread with this number. Without the first one, the
-    /// worker has to end. Returns false if the engine is too old to learn that.
-    #[must_use]
-    pub fn lacks_thread(&self, number: u32) -> bool {
+    /// worker has to end.
+    pub fn lacks_thread(&self, number: u32) {
         let word = &self.hub.mapping.words()[crate::layout::WITHOUT_THREAD];
         word.fetch_or(1 << number, std::sync::atomic::Ordering::Release);
-        self.hub.knows_ranges
     }
 
     /// Tells all threads of the worker that no more messages will come.
@@ -392,53 +385,10 @@ impl Sender {
         self.hub.close();
     }
 
-    /// Whether the engine can have several invocations run at once. Such an engine also releases the buffers
-    /// of results.
-    #[must_use]
-    pub fn supports_many_invocations(&self) -> bool {
-        self.hub.supports_many
-    }
-
     /// Whether the engine knows [`Operation::NoteUndo`].
     #[must_use]
     pub fn knows_undos(&self) -> bool {
         Layout::knows_undos(&self.hub.mapping)
-    }
-
-    /// Whether the engine knows [`Operation::NamedEffectBegin`].
-    #[must_use]
-    pub fn takes_effect_names(&self) -> bool {
-        self.hub.takes_effect_names
-    }
-
-    /// Whether the engine knows the operations from [`Operation::LimitNext`] on.
-    #[must_use]
-    pub fn knows_step_limits(&self) -> bool {
-        self.hub.knows_step_limits
-    }
-
-    /// Whether the engine knows the operations from [`Operation::AboutNext`] on.
-    #[must_use]
-    pub fn knows_releases(&self) -> bool {
-        self.hub.knows_releases
-    }
-
-    /// Whether the engine knows the operations from [`Operation::Failing`] on.
-    #[must_use]
-    pub fn knows_causes(&self) -> bool {
-        self.hub.knows_causes
-    }
-
-    /// Whether the engine knows [`Operation::WriteAt`].
-    #[must_use]
-    pub fn knows_ranges(&self) -> bool {
-        self.hub.knows_ranges
-    }
-
-    /// Whether the engine takes the length of a wait.
-    #[must_use]
-    pub fn knows_lengths(&self) -> bool {
-        Layout::knows_lengths(&self.hub.mapping)
     }
 
     /// Sends an operation. Returns the id of its answer.

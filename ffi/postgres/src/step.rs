@@ -219,7 +219,9 @@ impl Job {
 
         let (Step { id, at_s }, limit_ms) = (step, self.limit_ms());
         let lock = format!("select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex')");
-        match value_of(&self.send_begin(client, self.database.isolation, &lock).await?).map(unhex) {
+        match value_of(&self.send_begin(client, self.database.isolation, &lock).await?)
+            .map(|text| hex::decode(text).ok())
+        {
             None => Ok(Begun::Anew(Run::Pessimistic(step))),
             Some(Some(stored)) => Ok(Begun::Stored(stored)),
             Some(None) => Err(Failure::Trouble("the stored result is damaged".to_owned())),
@@ -298,7 +300,7 @@ async fn transact(
 
     // Q1
     let arguments =
-        |Step { id, at_s }| format!("'{id}', {at_s}, decode('{}', 'hex')", hex(&outcome));
+        |Step { id, at_s }| format!("'{id}', {at_s}, decode('{}', 'hex')", hex::encode(&outcome));
     let end = match run {
         Run::Read => String::new(),
         Run::Optimistic(step) => format!("call halfmoon.add_step({});", arguments(step)),
@@ -382,14 +384,4 @@ fn value_of(answer: &[SimpleQueryMessage]) -> Option<&str> {
         let SimpleQueryMessage::Row(row) = message else { return None };
         row.get(0)
     })
-}
-
-fn hex(bytes: &[u8]) -> String {
-    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
-}
-
-fn unhex(text: &str) -> Option<Vec<u8>> {
-    let byte = |at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-    (0..text.len()).step_by(2).map(byte).collect()
 }

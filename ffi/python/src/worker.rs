@@ -51,8 +51,9 @@ fn hold(runner: SharedRunner) -> PyResult<Held> {
 #[pyfunction]
 pub(crate) fn connect(app: &App) -> PyResult<Option<(Thread, Option<Tasks>)>> {
     let Some(side) = embed::connect_from_env(SDK).map_err(broken)? else { return Ok(None) };
+    embed::check_engine(&app.0, &side).map_err(broken)?;
     let (runner, tasks) = embed::open(&app.0, side);
-    let tasks = tasks.map(Tasks::start).transpose().inspect_err(|_| _ = runner.lacks_thread())?;
+    let tasks = tasks.map(Tasks::start).transpose().inspect_err(|_| runner.lacks_thread())?;
     Ok(Some((Thread::new(runner), tasks)))
 }
 
@@ -64,9 +65,10 @@ impl Thread {
 
 #[pymethods]
 impl Thread {
-    /// Tells the engine that this channel gets no thread. Returns false if the engine is too old for that.
-    fn lacks_thread(&self) -> PyResult<bool> {
-        Ok(hold(Arc::clone(&self.0))?.lacks_thread())
+    /// Tells the engine that this channel gets no thread.
+    fn lacks_thread(&self) -> PyResult<()> {
+        hold(Arc::clone(&self.0))?.lacks_thread();
+        Ok(())
     }
 
     /// Waits for the next attempt. Also returns the channels of the threads that Python has to start.

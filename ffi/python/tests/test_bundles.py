@@ -192,11 +192,6 @@ def test_a_bad_bundle_is_refused(cluster: Cluster, tmp_path: Path) -> None:
     until(lambda: not list(cluster.data.glob("engine*/scratch/*")))
 
 
-def test_a_bundle_waits_for_the_upgrade(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "old", "--lane-version=6", "--engines=1") as cluster:
-        assert "bundles are deployed" in cluster.refusal(script(tmp_path, 1))
-
-
 def test_a_bundle_is_restored_and_is_deleted_when_it_is_old(tmp_path: Path) -> None:
     data, restored, backups = tmp_path / "data", tmp_path / "restored", tmp_path / "backups"
     with Cluster(data, "--engines=1") as cluster:

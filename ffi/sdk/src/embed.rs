@@ -25,6 +25,7 @@ use crate::mailbox::{self, Mailbox, Timer};
 use crate::ops::Ops;
 pub use crate::ops::databases::{Given, Needs, SqlStep, in_database, in_database_async};
 use crate::ops::transactions::Writes;
+pub use crate::serve::check_engine;
 use crate::serve::{Threads, conclude};
 use crate::webhook::{Request, Response, Webhook};
 use crate::{App, AsyncCtx, Ctx, Error, Function, Pending, Result, Value};
@@ -77,8 +78,8 @@ pub fn function(name: &str, is_async: bool, webhook: Option<Webhook>) -> Functio
 #[must_use]
 pub fn open(app: &App, worker: WorkerSide) -> (Runner, Option<Tasks>) {
     let threads = Threads::new(app, &worker);
-    let tasks = worker.tasks().filter(|_| app.has_tasks()).map(|side| Tasks {
-        side,
+    let tasks = app.has_tasks().then(|| Tasks {
+        side: worker.tasks(),
         threads: Arc::clone(&threads),
         mailboxes: BTreeMap::new(),
     });
@@ -119,10 +120,9 @@ impl Runner {
     }
 
     /// Tells the engine that the host has refused the thread for this runner. For the first one, this says
-    /// that the worker cannot run anything. Returns false if the engine is too old to learn that.
-    #[must_use]
-    pub fn lacks_thread(&self) -> bool {
-        self.threads.lacks_thread(self.ctx.ops.link.slot().number())
+    /// that the worker cannot run anything.
+    pub fn lacks_thread(&self) {
+        self.threads.lacks_thread(self.ctx.ops.link.slot().number());
     }
 
     /// Blocks until this thread has an invocation. `None` if the engine wants this process to end.

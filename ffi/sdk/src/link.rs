@@ -161,50 +161,10 @@ impl Link {
         self.port.sender().slot()
     }
 
-    /// Whether the engine supports several invocations at once in this process.
-    pub(crate) fn supports_many_invocations(&self) -> bool {
-        self.port.sender().supports_many_invocations()
-    }
-
-    /// Whether the engine takes names of side effects.
-    pub(crate) fn takes_effect_names(&self) -> bool {
-        self.port.sender().takes_effect_names()
-    }
-
-    /// Whether the engine lets functions wait. That came with the names of side effects.
-    pub(crate) fn knows_waits(&self) -> bool {
-        self.takes_effect_names()
-    }
-
-    /// Whether the engine knows limits of steps, and all that came with them.
-    pub(crate) fn knows_step_limits(&self) -> bool {
-        self.port.sender().knows_step_limits()
-    }
-
-    /// Whether the engine compares what side effects are about, and tells whether a version is replaced.
-    pub(crate) fn knows_releases(&self) -> bool {
-        self.port.sender().knows_releases()
-    }
-
-    /// Whether the engine takes the cause of a failure, and tells a callee that it is in a transaction.
-    pub(crate) fn knows_causes(&self) -> bool {
-        self.port.sender().knows_causes()
-    }
-
-    /// Whether the engine lets transactions write ranges.
-    pub(crate) fn knows_ranges(&self) -> bool {
-        self.port.sender().knows_ranges()
-    }
-
     /// Whether the engine keeps the last SQL step of each database. That came with `NoteUndo`.
     #[cfg(feature = "async")]
     pub(crate) fn knows_sql_steps(&self) -> bool {
         self.port.sender().knows_undos()
-    }
-
-    /// Whether the engine takes the length of a wait.
-    pub(crate) fn knows_lengths(&self) -> bool {
-        self.port.sender().knows_lengths()
     }
 
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
@@ -500,13 +460,9 @@ impl Link {
             Err(error) => return self.crashed(&format!("the result cannot be sent: {error}")),
         };
 
-        // Only an engine that supports many invocations releases the buffer of a result. So the buffer is
-        // lent only to such an engine.
         let (data, mut draft) = (payload.data(), payload.draft());
         let sender = self.port.sender();
-        if let Some(draft) = &mut draft
-            && sender.supports_many_invocations()
-        {
+        if let Some(draft) = &mut draft {
             draft.lend();
         }
         sender.finish(&if is_error { Finish::Failed(data) } else { Finish::Returned(data) })?;

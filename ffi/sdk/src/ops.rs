@@ -134,28 +134,6 @@ impl Ops {
         self.written_tables = function.is_batched.then(Vec::new);
     }
 
-    /// Refuses an operation that the engine does not know yet.
-    fn check_engine_knows(&mut self, what: &str) -> Result<()> {
-        if self.link.knows_waits() {
-            return Ok(());
-        }
-        let text = format!("this engine is too old for {what}");
-        Err(self.link.refusals.note(Error::Refused { code: Refusal::NotAllowed, text }))
-    }
-
-    /// Ends the attempt if the engine does not know limits of steps yet. The next attempt may run on one that
-    /// does.
-    fn need_new_engine(&mut self, what: &str) -> Result<()> {
-        if self.link.knows_step_limits() {
-            return Ok(());
-        }
-        Err(self.end_for_old_engine(what))
-    }
-
-    fn end_for_old_engine(&mut self, what: &str) -> Error {
-        self.link.end_with(Error::retry(format!("this engine is too old for {what}")))
-    }
-
     /// Waits for the answer to an operation without a result.
     async fn wait_until_done(&mut self, id: u64) -> Result<()> {
         match self.link.answer(id).await? {

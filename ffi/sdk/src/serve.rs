@@ -20,6 +20,9 @@ use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {
+    /// The engine would skip a declaration.
+    #[error("`keep_keys` and `latest_only` need Halfmoon 0.9.0: finish the upgrade of the cluster")]
+    OldEngine,
     /// The program's functions and tables cannot be deployed.
     #[error(transparent)]
     App(#[from] AppError),
@@ -51,7 +54,7 @@ impl ServeError {
         match self {
             Self::NoEngine => 64,
             Self::App(_) => 65,
-            Self::Connect(_) | Self::Channel(_) => 69,
+            Self::OldEngine | Self::Connect(_) | Self::Channel(_) => 69,
             Self::Panicked(_) => 70,
             Self::Thread(_) => 71,
             Self::Manifest(_) => 74,
@@ -80,9 +83,16 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
         return writeln!(out, "{}", app.manifest_of(sdk)).map_err(ServeError::Manifest);
     }
     let worker = connect_from_env(sdk)?.ok_or(ServeError::NoEngine)?;
+    check_engine(app, &worker)?;
     note_places_of_panics();
     halfmoon_crash::report_crashes();
     serve_on(app, worker)
+}
+
+/// Refuses an engine of 0.8.0 if it would skip a declaration. Its deployment fails then.
+pub fn check_engine(app: &App, worker: &WorkerSide) -> Result<(), ServeError> {
+    let is_new = app.functions.iter().any(|it| it.keep_keys.is_some() || it.is_latest_only);
+    if is_new && !worker.knows_undos() { Err(ServeError::OldEngine) } else { Ok(()) }
 }
 
 /// Prints why the program has stopped serving. Returns its exit status.
@@ -110,9 +120,9 @@ fn report_error(app: &App, error: &ServeError) -> i32 {
 /// Serves until the engine asks the process to end.
 pub(crate) fn serve_on(app: &App, worker: WorkerSide) -> Result<(), ServeError> {
     #[cfg(feature = "async")]
-    if let Some(tasks) = worker.tasks().filter(|_| app.has_tasks()) {
-        crate::tasks::start(app, tasks)
-            .inspect_err(|_| _ = worker.lacks_thread(0))
+    if app.has_tasks() {
+        crate::tasks::start(app, worker.tasks())
+            .inspect_err(|_| worker.lacks_thread(0))
             .map_err(ServeError::Thread)?;
     }
 
@@ -149,14 +159,14 @@ impl Threads {
     }
 
     /// Tells the engine that the host has refused the thread with this number. No further one is started
-    /// then. Returns false if the engine is too old to learn that.
-    pub(crate) fn lacks_thread(&self, number: u32) -> bool {
+    /// then.
+    pub(crate) fn lacks_thread(&self, number: u32) {
         let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
         let never_started = std::mem::replace(&mut *count, THREADS_MAX)..THREADS_MAX;
-        never_started.chain([number]).all(|number| self.sender.lacks_thread(number))
+        never_started.chain([number]).for_each(|number| self.sender.lacks_thread(number));
     }
 
-    fn start_more(self: &Arc<Self>, slot: Slot) -> io::Result<()> {
+    fn start_more(self: &Arc<Self>, slot: Slot) {
         for side in self.sides_to_start(slot) {
             let (threads, number) = (Arc::clone(self), side.slot().number());
             let serve = broken::inherited(move || {
@@ -165,13 +175,10 @@ impl Threads {
                 }
             });
             let thread = std::thread::Builder::new().name("function".to_owned());
-            if let Err(error) = thread.stack_size(thread_bytes()).spawn(serve)
-                && !self.lacks_thread(number)
-            {
-                return Err(error);
+            if thread.stack_size(thread_bytes()).spawn(serve).is_err() {
+                self.lacks_thread(number);
             }
         }
-        Ok(())
     }
 }
 
@@ -201,7 +208,7 @@ fn attempt(
 
     ops.declare(function);
     if function.runs_as == RunsAs::Thread {
-        threads.start_more(ops.link.slot()).map_err(ServeError::Thread)?;
+        threads.start_more(ops.link.slot());
     }
 
     let outcome = match &function.handler {
@@ -222,7 +229,7 @@ fn attempt(
 
     let panic = ready(conclude(&mut ops, outcome))?;
     // After a panic, the process ends, unless other invocations may run in it.
-    let is_alone = function.runs_as != RunsAs::Thread || !ops.link.supports_many_invocations();
+    let is_alone = function.runs_as != RunsAs::Thread;
     match panic.filter(|_| is_alone) {
         Some(text) => Err(ServeError::Panicked(text)),
         None => Ok(ops),

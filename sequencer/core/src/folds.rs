@@ -10,7 +10,7 @@ pub struct Folds {
     /// How far each member has folded the log. The position is 0 for a member that is copying the state, or
     /// has not reported yet.
     members: Vec<MemberProgress>,
-    /// How far members have folded the log according to their disk marks. Earlier releases keep no marks.
+    /// How far members have folded the log according to their disk marks.
     marked: Vec<MemberProgress>,
     /// The members whose last report was 0.
     at_zero: Vec<NodeId>,
@@ -81,7 +81,7 @@ mod tests {
         let members = [1, 2, 3].map(NodeId);
         let mut folds = Folds::new(&members);
         members.iter().for_each(|node| folds.note_folded(*node, SeqNum(50)));
-        assert_eq!(folds.by_all_for_good(), SeqNum(50), "earlier releases keep no marks");
+        assert_eq!(folds.by_all_for_good(), SeqNum(50), "no mark is known yet");
 
         let marks = [(1, 60), (2, 30), (9, 10)].map(|(node, seq)| (NodeId(node), SeqNum(seq)));
         folds.note_marks(marks.into_iter());

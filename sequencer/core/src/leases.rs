@@ -48,8 +48,6 @@ pub struct Leases {
     replaced: Vec<Replaced>,
     /// What each heir has inherited. An entry is dropped once the heir's own reports include it.
     inherited: BTreeMap<(NodeId, Incarnation), Inherited>,
-    /// Whether all living engines inherit from an evicted one, and not only one of them.
-    has_several_heirs: bool,
     last_turn_ns: u64,
     last_safe_point_ns: u64,
     /// The time between small moves of the safe point.
@@ -130,7 +128,6 @@ impl Leases {
             fitnesses: Fitnesses::default(),
             replaced: Vec::new(),
             inherited: BTreeMap::new(),
-            has_several_heirs: false,
             last_turn_ns: now_ns,
             last_safe_point_ns: now_ns,
             safe_point_period_ns: SAFE_POINT_PERIOD_NS,
@@ -141,11 +138,6 @@ impl Leases {
     /// Sets the time between small moves of the safe point.
     pub const fn set_safe_point_period(&mut self, period_ns: u64) {
         self.safe_point_period_ns = period_ns;
-    }
-
-    /// Makes all living engines inherit from an evicted one from now on.
-    pub const fn allow_several_heirs(&mut self) {
-        self.has_several_heirs = true;
     }
 
     /// Gives a lease to an incarnation that is in the log and not evicted, and so may still own roots. The
@@ -298,14 +290,12 @@ impl Leases {
         }
 
         let (engine, ended) = self.engines.iter().find(|(_, lease)| lease.has_ended(now_ns))?;
-        let may_be_several = self.has_several_heirs || broken!(SeveralHeirsTooEarly);
-        let heirs_max = if may_be_several { HEIRS_MAX } else { 1 };
         let has_choice = self.has_working_engine(now_ns) && !broken!(UnfitEngineInherits);
         let living = self.engines.iter().filter(|(heir, lease)| {
             lease.is_heir(now_ns) && !(has_choice && self.fitnesses.has_trouble(**heir))
         });
         let heirs: Vec<_> =
-            living.map(|(heir, lease)| (*heir, lease.incarnation)).take(heirs_max).collect();
+            living.map(|(heir, lease)| (*heir, lease.incarnation)).take(HEIRS_MAX).collect();
         if heirs.is_empty() {
             return None;
         }
@@ -496,35 +486,6 @@ mod tests {
     }
 
     #[test]
-    fn the_report_of_a_dead_engine_counts_until_its_heir_has_applied_the_eviction() {
-        let mut leases = leases_of_three();
-        pass_time(&mut leases, 0, 900);
-        for engine in [ENGINE_B, ENGINE_C] {
-            leases.note_report(900, engine, Incarnation(1), SeqNum(200), SeqNum(200)).unwrap();
-        }
-        assert_eq!(leases.next_eviction(999), None);
-        assert_eq!(leases.next_eviction(1000), Some(evict(ENGINE_A, 1, ENGINE_B, 1)));
-
-        leases.note_evicted(&evict(ENGINE_A, 1, ENGINE_B, 1), SeqNum(201));
-        assert_eq!(leases.next_eviction(1000), None);
-        assert_eq!(
-            leases.note_report(1000, ENGINE_A, Incarnation(1), SeqNum(9), SeqNum(9)),
-            Err(UnknownEngine)
-        );
-        assert_eq!(leases.least_needed(), Some(SeqNum(50)), "the last report of A still counts");
-
-        leases.note_report(1001, ENGINE_C, Incarnation(1), SeqNum(300), SeqNum(300)).unwrap();
-        leases.note_report(1001, ENGINE_B, Incarnation(1), SeqNum(200), SeqNum(200)).unwrap();
-        assert_eq!(leases.least_needed(), Some(SeqNum(50)), "B has not applied the eviction");
-
-        leases.note_report(1002, ENGINE_B, Incarnation(1), SeqNum(201), SeqNum(50)).unwrap();
-        assert_eq!(leases.least_needed(), Some(SeqNum(50)), "B reports what it has inherited");
-
-        leases.note_report(1003, ENGINE_B, Incarnation(1), SeqNum(202), SeqNum(202)).unwrap();
-        assert_eq!(leases.least_needed(), Some(SeqNum(202)));
-    }
-
-    #[test]
     fn what_a_dead_heir_had_inherited_is_inherited_by_the_next_heir() {
         let mut leases = leases_of_three();
         pass_time(&mut leases, 0, 900);
@@ -548,7 +509,6 @@ mod tests {
         let mut leases = leases_of_three();
         assert_eq!(leases.next_eviction(1000), None, "no engine has a lease, so there is no heir");
 
-        leases.allow_several_heirs();
         pass_time(&mut leases, 0, 900);
         for engine in [ENGINE_B, ENGINE_C] {
             leases.note_report(900, engine, Incarnation(1), SeqNum(200), SeqNum(200)).unwrap();
@@ -556,9 +516,13 @@ mod tests {
 
         let heirs = vec![(ENGINE_B, Incarnation(1)), (ENGINE_C, Incarnation(1))];
         let expected = Evict { engine: ENGINE_A, incarnation: Incarnation(1), heirs };
+        assert_eq!(leases.next_eviction(999), None);
         assert_eq!(leases.next_eviction(1000), Some(expected.clone()));
-
         leases.note_evicted(&expected, SeqNum(201));
+        assert_eq!(leases.next_eviction(1000), None);
+        let late = leases.note_report(1000, ENGINE_A, Incarnation(1), SeqNum(9), SeqNum(9));
+        assert_eq!(late, Err(UnknownEngine));
+
         leases.note_report(1001, ENGINE_B, Incarnation(1), SeqNum(201), SeqNum(201)).unwrap();
         assert_eq!(leases.least_needed(), Some(SeqNum(50)), "C has not applied the eviction");
 
@@ -574,20 +538,11 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_heir_as_long_as_not_all_nodes_understand_several() {
-        let mut leases = leases_of_three();
-        leases.note_leaving(10, ENGINE_A, Incarnation(1));
-        assert_eq!(leases.next_eviction(10), Some(evict(ENGINE_A, 1, ENGINE_B, 1)));
-    }
-
-    #[test]
     fn each_planted_bug_is_found() {
         use halfmoon_wire::broken::assert_found;
-        let heirs: fn() = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
         let idle: fn() = an_idle_log_gets_a_limited_number_of_safe_points;
         let time: fn() = the_time_of_an_idle_log_goes_on_while_it_is_folded;
         assert_found(&[
-            ("SeveralHeirsTooEarly", heirs),
             ("IdleLogHoldsCopy", idle),
             ("IdleLogHoldsKeys", time),
             ("IdleLogGrows", time),

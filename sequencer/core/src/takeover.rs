@@ -7,8 +7,6 @@
 //! - **T2.** Only recent answers count. They also show that the standby itself reaches a quorum.
 //! - **T3.** A sequencer that no quorum answers *gives way*: it stops its heartbeats, to the members that
 //!   still hear it, too. Otherwise, these members could keep a standby from finding a quorum for T1.
-//! - **T4.** A member of an earlier release cannot be asked. If it is connected, it counts as if it had lost
-//!   the active sequencer. Otherwise, nobody could take over during an upgrade.
 //!
 //! Times are in ns, of a clock that never goes back.
 
@@ -36,17 +34,6 @@ pub struct Contact {
     pub epoch: Epoch,
     /// How long the member has had no heartbeat of it.
     pub silence_ns: u64,
-}
-
-/// How a standby is connected to a member.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Connection {
-    /// There is no lane.
-    None,
-    /// There is a lane, but its version has no question for the member's [`Contact`].
-    TooOld,
-    /// The member can be asked.
-    Askable,
 }
 
 /// The questions of a standby that misses the active sequencer, and the members' answers.
@@ -134,21 +121,17 @@ impl Inquiry {
         self.answers.push(Answer { node, contact, arrived_ns: now_ns });
     }
 
-    /// Judges the answers. `members` lists all members, connected or not.
+    /// Judges the answers. `members` lists all members, and whether each is connected.
     #[must_use]
     pub fn finding(
         &self,
         now_ns: u64,
         suspect: Suspect,
-        members: impl Iterator<Item = (NodeId, Connection)>,
+        members: impl Iterator<Item = (NodeId, bool)>,
     ) -> Finding {
         let (mut all, mut answering, mut lost) = (0, 0, 0);
-        for (node, connection) in members {
-            let has_lost = match connection {
-                Connection::None => None,
-                Connection::TooOld => Some(!broken!(OldMemberObjects)),
-                Connection::Askable => self.has_lost(now_ns, suspect, node),
-            };
+        for (node, is_connected) in members {
+            let has_lost = self.has_lost(now_ns, suspect, node).filter(|_| is_connected);
             all += 1;
             answering += usize::from(has_lost.is_some());
             lost += usize::from(has_lost == Some(true));

@@ -6,7 +6,6 @@ use halfmoon_order::{
     Window,
 };
 use halfmoon_transport::LaneId;
-use halfmoon_wire::version::{CLOCKS, SEVERAL_HEIRS};
 use halfmoon_wire::{
     AppendView, EpochStart, Incarnation, LocalId, Message, NodeId, Refusal, SeqNum,
 };
@@ -38,8 +37,6 @@ pub(crate) struct OpenEpoch {
     pub(crate) doubt: Doubt,
     /// How long the members agree to keep results, in ns. `None`: too few have said so.
     pub(crate) keep_ns: Option<u64>,
-    /// Whether all nodes can read a safe point with a retention.
-    has_retention: bool,
     /// The last progress that storage nodes were told.
     told_progress: Progress,
     next_progress_at_ns: u64,
@@ -104,7 +101,6 @@ impl OpenEpoch {
             time_ns: order.time_ns(),
             doubt: Doubt::None,
             keep_ns: None,
-            has_retention: order.latest_safe_point().retention.is_some(),
             order,
             window,
             sources: Sources::new(options.fan_out),
@@ -158,14 +154,6 @@ impl OpenEpoch {
         };
         // An incarnation learns of its eviction from the stream, or when it appends.
         renewed.unwrap_or_else(|error| tracing::debug!(engine = engine.0, "{error}"));
-    }
-
-    /// Notes that all nodes understand records of this version.
-    pub(crate) fn use_version(&mut self, version: u16) {
-        if version >= SEVERAL_HEIRS {
-            self.leases.allow_several_heirs();
-        }
-        self.has_retention |= version >= CLOCKS;
     }
 
     /// Returns the message that tells a node about this epoch and its log.
@@ -288,9 +276,8 @@ impl OpenEpoch {
         };
         let current = self.order.latest_safe_point();
         if let Some(mut next) = self.leases.next_safe_point(now.mono_ns, current, log) {
-            let keep_ns = self.keep_ns.filter(|_| self.has_retention);
             next.retention =
-                keep_ns.map(|ns| self.order.next_retention(self.time_ns, ns, self.doubt));
+                self.keep_ns.map(|ns| self.order.next_retention(self.time_ns, ns, self.doubt));
             if self.order.move_safe_point(self.time_ns, next, &mut self.window).is_some() {
                 self.doubt = self.doubt.after_safe_point();
             }

@@ -306,11 +306,13 @@ impl MetaWorker {
     /// Gives a new cluster its first version, unless it has one.
     fn choose_first_version(&self, info: &ClusterInfo) -> Result<(), ClusterError> {
         let newest = self.versions.newest();
-        if !info.awaits_first_version() || info.lane_version >= newest {
+        if !info.awaits_first_version() {
             return Ok(());
         }
 
-        std::thread::sleep(FIRST_VERSION_AFTER);
+        if newest > self.versions.oldest() {
+            std::thread::sleep(FIRST_VERSION_AFTER);
+        }
         versions::choose_first(&*self.store, newest)
     }
 
@@ -504,6 +506,7 @@ mod tests {
         let scratch = tempfile::tempdir().unwrap();
         let store = Arc::new(FileStore::open(scratch.path()).unwrap());
         cluster::create(&*store, 7, Durability::Flush, &[NodeId(1)]).unwrap();
+        versions::choose_first(&*store, Versions::OURS.oldest()).unwrap();
         let reactor = Reactor::shared(Options::default()).unwrap();
         let (waker, address) = (reactor.borrow().waker(), "127.0.0.1:7".parse().unwrap());
         let mut worker =

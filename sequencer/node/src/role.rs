@@ -18,7 +18,6 @@ use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
 };
 use halfmoon_wire::limits::HISTORY_MAX;
-use halfmoon_wire::version::{SEEDS, TIMERS};
 use halfmoon_wire::{
     DecodeError, Epoch, Hello, Incarnation, Message, NodeId, Role as WireRole, SafePoint, SeqNum,
 };
@@ -507,10 +506,7 @@ impl Core {
         while !clocks.has_answers()
             && let Some((TailAsker { lane, token }, seq)) = open.tails.next_answer()
         {
-            // An observer may be older than the active version.
-            let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
-            let time_ns = (version >= SEEDS).then_some(open.time_ns);
-            let doubt_ns = if version >= TIMERS { clocks.log.doubt_ns() } else { 0 };
+            let (time_ns, doubt_ns) = (Some(open.time_ns), clocks.log.doubt_ns());
             self.peers.tell(lane, &Message::Tail { token, seq, time_ns, doubt_ns });
         }
 
@@ -557,7 +553,6 @@ impl Core {
             "epoch open"
         );
         let mut open = OpenEpoch::new(recovered, held.members.clone(), &self.options, now);
-        open.use_version(self.version);
         open.keep_ns = held.clocks.keep.agreed_ns();
         let welcome = open.welcome();
 

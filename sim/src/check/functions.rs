@@ -16,7 +16,7 @@
 //! - A call sees each increment that a client had been told of before the call was sent.
 //! - A workflow and its callees read its object as the workflow has last written it. So does a *sleeper*,
 //!   which is suspended in between. [`super::waits`] has the rules for the waits themselves.
-//! - No record has a patch while a node of a release without patches may still read the log.
+//! - No write is checked while a node of 0.8.0 may still read the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -43,11 +43,7 @@ const READS_OWN_WRITE: &str = "an object reads as it was written last";
 const FINAL_STATE: &str = "what is left is what all roots together have done";
 const READABLE: &str = "each node that may be in the cluster can read each record";
 
-/// The newest lane version of 0.6.0, which cannot read patches.
-const LAST_WITHOUT_PATCHES: u16 = 10;
-/// The same for stored patches, and for commits that follow others.
-const LAST_WITHOUT_FOLLOWING: u16 = 11;
-/// The same for the records of checked writes.
+/// The newest lane version of 0.8.0, which cannot read the records of checked writes.
 const LAST_WITHOUT_CHECKS: u16 = 12;
 
 /// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
@@ -348,21 +344,8 @@ impl Ledger {
 
     fn judge_version(&self, seq: SeqNum, entry: &payload::Entry) {
         let version = self.shared.version();
-        if version <= LAST_WITHOUT_PATCHES
-            && entry.writes().any(|(_, value)| matches!(value, Some(Stored::Patched(_))))
-        {
-            self.report(READABLE, format!("record {seq} has a patch, in lane version {version}"));
-        }
-        let has_basis = |value: Option<&Stored>| match value {
-            Some(Stored::Patched(patched)) => patched.basis.is_some(),
-            _ => false,
-        };
-        let is_newer = matches!(entry.body, Body::Commit { followed: Some(_), .. })
-            || entry.writes().any(|(_, value)| has_basis(value));
         let is_check = matches!(entry.body, Body::Conflict { .. }) || entry.body.reread().is_some();
-        if version <= LAST_WITHOUT_FOLLOWING && is_newer
-            || version <= LAST_WITHOUT_CHECKS && is_check
-        {
+        if version <= LAST_WITHOUT_CHECKS && is_check {
             self.report(READABLE, format!("record {seq} is too new for lane version {version}"));
         }
     }

@@ -247,11 +247,6 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "OtherStoredValueCached",
     // A base with a patch does not keep its stored value from being deleted.
     "ValueDeletedUnderPatch",
-    // Patches are written one lane version too early. Only an upgrade from that version shows it.
-    "PatchBeforeItsVersion",
-    // The same for stored patches, and for commits that follow others.
-    "StoredPatchBeforeItsVersion",
-    "FollowingBeforeItsVersion",
     // A base does not keep its stored patch from being deleted.
     "StoredPatchDeletedEarly",
     // A commit that follows another one is ordered although a further write has come between them.

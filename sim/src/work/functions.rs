@@ -26,7 +26,7 @@ use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{AWAKE_MAX, Engine, MOVE_AFTER_NS, Parts, Scratch, carry_out};
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, PIECE_BYTES, SHORT_MAX_BYTES};
 use halfmoon_wire::transition::LoggingPolicy;
-use halfmoon_wire::version::{LINEAGES, SAFE_DEFAULTS};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -263,7 +263,7 @@ impl FunctionWork {
     /// Makes a root that no client has asked for before.
     fn new_root(&self, random: &mut Random, is_patient: bool) -> InstanceId {
         let (program, task) = if is_patient {
-            patient::draw_patient(random, self.have_all(LINEAGES))
+            patient::draw_patient(random)
         } else if random.chance(PLAIN_CHANCE) {
             self.draw_plain(random)
         } else if self.plan.scenario == Scenario::Contention {
@@ -738,7 +738,7 @@ impl Work for FunctionWork {
             awake_max,
             move_after_ns: [5 * MILLI, MOVE_AFTER_NS][usize::from(seed[1]) % 2],
             piece_bytes: [100, 2500, PIECE_BYTES][usize::from(seed[2]) % 3],
-            // Engines differ in this during an upgrade. With the lower limit, long values are stored.
+            // With the lower limit, long values are stored.
             inline_max_bytes: if seed[3].is_multiple_of(4) {
                 INLINE_MAX_BYTES
             } else {

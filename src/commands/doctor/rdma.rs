@@ -318,7 +318,6 @@ pub(super) fn findings(
     findings.push(library_finding(ports, opened).if_used(is_expected));
     findings
         .extend(ports.iter().filter_map(|port| Some(port.mtu_finding()?.if_used(is_used(port)))));
-    findings.extend(ports.iter().filter_map(write_order));
     if let Some(address) = listen {
         findings.push(listen_finding(ports, address).if_used(is_expected));
     }
@@ -359,21 +358,6 @@ fn library_finding(ports: &[Port], opened: &OpenedDevices) -> Finding {
         }
         Err(why) => Finding::note("rdma library", format!("{why}: lanes go over TCP"), ""),
     }
-}
-
-/// Makes a finding for adapters whose firmware may let a later write overtake an earlier one, whatever a
-/// program requests. The kernel does not show this setting in files.
-fn write_order(port: &Port) -> Option<Finding> {
-    if !port.is_hardware || port.driver.as_deref() != Some("mlx5_core") {
-        return None;
-    }
-    let found = format!("{}: whether its writes keep their order is not shown here", port.name());
-    let change = format!(
-        "see that `mlxconfig -d {} query PCI_WR_ORDERING` says per_mkey(0); lanes to nodes of 0.4.0 or \
-         earlier rely on that",
-        port.device
-    );
-    Some(Finding::note("write order", found, change))
 }
 
 /// Makes findings about flow and congestion control for all hardware adapters.

@@ -329,8 +329,7 @@ impl Watch {
             return Ok(before);
         };
         if now != before {
-            let rest =
-                status.and_then(|status| status.store).map_or(0, |store| store.bytes_to_copy);
+            let rest = status.map_or(0, |status| status.store.bytes_to_copy);
             let left = forecast.describe(now, now.saturating_add(rest), Instant::now());
             self.say(&format!("{new} has copied {}{left}", bytes(now)));
         }

@@ -54,15 +54,26 @@ pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     let plan = check(options, &source, &mut session);
     let plan = plan.with_context(|| format!("nothing is imported from {name}"))?;
 
-    let mut done = 0;
+    let (mut done, mut made_meanwhile) = (0, 0);
     let written = write(&source, &plan, |batch| {
-        done += session.send_until_answered(&Request::write(table, batch))?.objects;
+        // A function may make an object between the check and the write.
+        let request = Request::write(table, batch);
+        let request = if options.replace { request } else { request.keep_existing() };
+        let written = session.send_until_answered(&request)?;
+        made_meanwhile += written.kept.unwrap_or(0);
+        done += written.objects;
         Ok(done)
     });
     written.with_context(|| {
         format!("the import has stopped after {}, and can be repeated", objects(done))
     })?;
-    print(&summary(&plan, target.json));
+    ensure!(
+        made_meanwhile == 0 || options.keep_existing,
+        "others have made {} of the file meanwhile, which keep their values; all else is imported. \
+         Repeat the import to see their keys",
+        objects(made_meanwhile)
+    );
+    print(&summary(&plan, made_meanwhile, target.json));
     Ok(())
 }
 
@@ -173,9 +184,9 @@ fn write(
 }
 
 /// What the command prints at its end.
-fn summary(plan: &Plan, is_json: bool) -> String {
-    let (stored, kept) = (plan.count(Fate::Stored), plan.count(Fate::Differs));
-    let count = plan.count(Fate::New) + stored;
+fn summary(plan: &Plan, made_meanwhile: u64, is_json: bool) -> String {
+    let (stored, kept) = (plan.count(Fate::Stored), plan.count(Fate::Differs) + made_meanwhile);
+    let count = (plan.count(Fate::New) + stored).saturating_sub(made_meanwhile);
     let repeated = plan.len() - count - kept;
     if is_json {
         let mut summary = json!({ "objects": count });

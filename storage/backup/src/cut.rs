@@ -66,9 +66,6 @@ pub(crate) fn misfits(views: &[(NodeId, StateView)]) -> Vec<String> {
     let misfit = |(node, view): &(NodeId, StateView)| {
         let why = if view.epoch < epoch {
             format!("is still in epoch {}, and others are in epoch {epoch}", view.epoch)
-        } else if view.latest == SeqNum::MAX {
-            "runs release 0.2.0, which gives no state for a backup after a delete; upgrade it"
-                .into()
         } else if view.end < view.latest.max(latest) {
             let (end, needed) = (view.end, view.latest.max(latest));
             format!("has the log only up to position {end}, but the state needs it up to {needed}")

@@ -7,7 +7,6 @@ use halfmoon_meta::{ClusterInfo, MetaStore, nodes as meta_nodes};
 use halfmoon_reactor::{Options, Reactor, SharedReactor};
 use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId};
-use halfmoon_wire::version::VIEWS;
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, StateRequest};
 
 use crate::BackupError;
@@ -157,12 +156,6 @@ impl Nodes {
     pub(crate) fn turn(&mut self, deadline: Instant) -> Result<(), BackupError> {
         let Self { endpoint, lanes, events, problems, .. } = self;
         let turn = endpoint.poll(&mut |event| match event {
-            Event::Up { lane, version, .. } if version < VIEWS => {
-                if let Some(Lane { node, .. }) = lanes.remove(&lane) {
-                    let problem = "it runs an earlier release, which does not support backups";
-                    problems.insert(node, problem.to_owned());
-                }
-            }
             Event::Up { lane, hello, .. } => {
                 if let Some(lane) = lanes.get_mut(&lane) {
                     // A different node may be listening at the address by now.

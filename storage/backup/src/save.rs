@@ -205,7 +205,7 @@ fn take_views(
             let all: Vec<NodeView> = cut.views.iter().map(|index| answers.views[*index]).collect();
             let epoch = all[0].view.epoch;
             if let Some(statuses) = await_commit(nodes, quorum, epoch, cut.position)? {
-                let stores = all.iter().filter_map(|view| statuses.get(&view.lane)?.store);
+                let stores = all.iter().filter_map(|view| Some(statuses.get(&view.lane)?.store));
                 let state_bytes = stores.map(|store| store.bytes).min().unwrap_or(0);
                 return Ok(Views { cut: cut.position, all, needed, state_bytes });
             }

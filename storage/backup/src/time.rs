@@ -1,16 +1,16 @@
 //! Formats times for people.
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 
 /// Formats a time in ns since 1970, in UTC: `2026-03-04 05:06:07 UTC`.
 #[must_use]
 pub fn utc(ns: u64) -> String {
-    date(ns).format("%Y-%m-%d %H:%M:%S UTC").to_string()
+    date(ns).strftime("%Y-%m-%d %H:%M:%S UTC").to_string()
 }
 
 /// Formats a time as the name of a directory. The names sort in the order of their times.
 pub(crate) fn name(ns: u64) -> String {
-    date(ns).format("%Y-%m-%dT%H-%M-%S-%3fZ").to_string()
+    date(ns).strftime("%Y-%m-%dT%H-%M-%S-%3fZ").to_string()
 }
 
 /// Whether a name has the form of those from [`name`].
@@ -19,8 +19,8 @@ pub(crate) fn is_name(text: &str) -> bool {
     form(text) == form(&name(0))
 }
 
-fn date(ns: u64) -> DateTime<Utc> {
-    DateTime::UNIX_EPOCH + std::time::Duration::from_nanos(ns)
+fn date(ns: u64) -> Timestamp {
+    Timestamp::UNIX_EPOCH + std::time::Duration::from_nanos(ns)
 }
 
 #[cfg(test)]

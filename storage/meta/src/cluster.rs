@@ -184,7 +184,7 @@ impl ClusterInfo {
     /// Whether the cluster is new, and may still get [its first version](crate::versions::choose_first).
     #[must_use]
     pub const fn awaits_first_version(&self) -> bool {
-        self.holder.is_none() && self.lane_version == Versions::OURS.oldest()
+        self.holder.is_none() && self.lane_version < Versions::OURS.oldest()
     }
 
     /// The id of the cluster. Nodes of different clusters refuse each other's lanes.
@@ -336,7 +336,7 @@ pub fn create_with(
     authentication: Authentication,
     members: &[NodeId],
 ) -> Result<ClusterInfo, ClusterError> {
-    let lane_version = Versions::OURS.oldest();
+    let lane_version = versions::FIRST;
     let new = NewCluster { id, durability, authentication, lane_version, holder: None };
     found(store, new, members)
 }
@@ -468,8 +468,9 @@ pub fn take_epoch(
     })
 }
 
-/// Makes a newer version the active one. Only the sequencer that holds `epoch` does this, once all nodes
-/// speak the version. The active version never falls. Returns the version that is active now.
+/// Makes a newer version the active one. The sequencer that holds `epoch` does this, once all nodes speak the
+/// version. So does a node that starts an older cluster. The active version never falls. Returns the version
+/// that is active now.
 ///
 /// # Errors
 /// [`ClusterError::EpochTaken`] if another sequencer has taken over. Errors of the store.

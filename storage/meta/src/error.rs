@@ -7,7 +7,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use halfmoon_wire::Versions;
+use halfmoon_wire::{NodeId, Role, Versions};
 
 use crate::store::{ENTRIES_MAX, Entry, KEY_MAX_BYTES, VALUE_MAX_BYTES};
 
@@ -169,12 +169,22 @@ pub enum ClusterError {
          shows them"
     )]
     Unsettled,
-    /// The number of members would change, although the cluster may have nodes of an earlier release.
+    /// The cluster uses a version that this release no longer speaks, and one of its nodes runs.
     #[error(
-        "the number of members can change once all nodes run release 0.3.0 or later; `halfmoon node list` \
-         shows their releases"
+        "the cluster uses lane version {active}, and its {role} {node} still runs. This release speaks \
+         {ours}, so it cannot join node by node: stop all nodes, and start them with this release \
+         (with Ansible: upgrade.yml -e upgrade_full_stop=true)",
+        ours = Versions::OURS,
+        role = role.name()
     )]
-    SizeNeedsUpgrade,
+    NeedsFullStop {
+        /// The active version.
+        active: u16,
+        /// The role of the node that runs.
+        role: Role,
+        /// Its number.
+        node: NodeId,
+    },
     /// Too many changes of members wait for a sequencer to put them into effect.
     #[error("{pending} changes of members are not in effect yet; start a sequencer first")]
     TooManyPending {

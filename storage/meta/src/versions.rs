@@ -1,7 +1,7 @@
 //! The versions that nodes speak ([`halfmoon_wire::version`]), and the release that each node runs.
 //!
-//! Each node writes them into a *note* before it publishes its [`NodeEntry`]. The note has a key of its own,
-//! because nodes that speak only version 3 refuse an entry with more fields. Such old nodes write no note.
+//! Each node writes them into a *note* before it publishes its [`NodeEntry`]. The entries of nodes that have
+//! last run 0.1.0 have none.
 //!
 //! A new cluster gets its first version before its first epoch. Engines publish themselves only after that.
 //! So a node that is held at an older version writes a *hold* when it starts.
@@ -18,7 +18,7 @@ const PREFIX: &str = "versions/";
 /// The key of the hold.
 const HOLD_KEY: &str = "versions/hold";
 
-/// The oldest version that nodes can negotiate. Nodes without a note speak this one.
+/// The version of a node without a note, and of a cluster whose record names none. That includes a new one.
 pub(crate) const FIRST: u16 = 3;
 
 /// The program that a node runs.
@@ -178,7 +178,7 @@ pub fn hold_new_cluster(store: &dyn MetaStore, newest: u16) -> Result<(), Cluste
 pub fn choose_first(store: &dyn MetaStore, newest: u16) -> Result<(), ClusterError> {
     let held = typed::read::<Hold>(store, HOLD_KEY)?.map(|hold| hold.newest);
     let published = list(store)?.into_iter().map(|(_, program)| program.versions.newest());
-    let version = published.chain(held).fold(newest, u16::min);
+    let version = published.chain(held).fold(newest, u16::min).max(Versions::OURS.oldest());
 
     match cluster::raise_version(store, Epoch(0), version) {
         Ok(_) | Err(ClusterError::EpochTaken { .. }) => Ok(()),

@@ -48,11 +48,8 @@ pub struct RoleConfig {
     pub staging_bytes: usize,
     /// The memory of the state store's caches, in bytes.
     pub caches_bytes: u64,
-    /// The parts of the state store, if the directory is new. With `None`, it gets the format that releases
-    /// before 0.5.0 can use.
+    /// The parts of the state store, if the directory is new. Only tests set `None`: it then gets format 2.
     pub state_parts: Option<Partition>,
-    /// Whether a new directory with parts packs its results. Release 0.5.0 cannot open it then.
-    pub packs_results: bool,
     /// When the node acknowledges data.
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
@@ -141,7 +138,6 @@ impl RoleConfig {
             staging_bytes: crate::limits::STAGING_DEFAULT_BYTES,
             caches_bytes: crate::limits::CACHES_DEFAULT_BYTES,
             state_parts: Some(Partition::ONE),
-            packs_results: true,
             durability: Durability::Flush,
             fold_every: crate::limits::FOLD_EVERY,
             keep_results: crate::limits::KEEP_RESULTS,

@@ -45,7 +45,6 @@ use std::time::{Duration, Instant};
 use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::SCAN_PAGE_BYTES;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{
     Epoch, Hello, Message, NodeId, Reader, Role, SeqNum, StateReply, StateRequest, Writer, broken,
 };
@@ -116,7 +115,7 @@ struct Source {
     is_answering: bool,
     /// What the source has sent.
     feed: Feed,
-    /// Whether the source's lane has a version in which it confirms entries (C8).
+    /// Whether the source confirms entries (C8). The own store and the views of a backup do not.
     can_confirm: bool,
     /// The entries that the last request has asked the source to confirm.
     offered: Vec<Pair>,
@@ -351,7 +350,7 @@ impl StateCopy {
         &mut self,
         lane: LaneId,
         hello: &Hello,
-        version: u16,
+        can_confirm: bool,
         now: Instant,
     ) -> bool {
         let is_dialled_on_lane = |source: &Source| source.stage == Stage::Dialling(lane);
@@ -363,7 +362,7 @@ impl StateCopy {
         }
 
         source.stage = Stage::Ready(Route::Lane(lane));
-        source.can_confirm = version >= REPAIRS;
+        source.can_confirm = can_confirm;
         source.due = now;
         true
     }

@@ -236,11 +236,7 @@ impl Identity {
             halfmoon_meta::cluster::random_id().map_err(|error| NodeError::Meta(error.into()))?;
         let [log, state] = [random, random >> u64::BITS].map(|half| LogId(half as u64));
         Ok(Self {
-            format: match config.state_parts {
-                Some(_) if config.packs_results => FORMAT_PACKED,
-                Some(_) => FORMAT_WITH_PARTS,
-                None => FORMAT,
-            },
+            format: if config.state_parts.is_some() { FORMAT_PACKED } else { FORMAT },
             node: config.node,
             cluster: config.cluster,
             log,

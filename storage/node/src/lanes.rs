@@ -23,8 +23,6 @@ pub(crate) struct RequestId {
 pub(crate) struct Lane {
     /// How the peer has introduced itself.
     pub(crate) hello: Hello,
-    /// The lane version.
-    pub(crate) version: u16,
     /// Where the peer wants to have this node's watermarks.
     watermark_target: Option<WatermarkTarget>,
     /// The *staging region*: memory into which the peer writes a large value before it asks to store it.
@@ -62,10 +60,9 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    pub(crate) fn add(&mut self, lane: LaneId, hello: Hello, version: u16) {
+    pub(crate) fn add(&mut self, lane: LaneId, hello: Hello) {
         let new = Lane {
             hello,
-            version,
             watermark_target: None,
             staging: None,
             outbox: VecDeque::new(),
@@ -94,9 +91,9 @@ impl Lanes {
         self.up.iter().find(|(_, lane)| is_to_sequencer(lane)).map(|(id, _)| *id)
     }
 
-    /// The lanes of engines that have at least this version.
-    pub(crate) fn of_engines(&self, version: u16) -> Vec<LaneId> {
-        let is_wanted = |lane: &Lane| lane.hello.role == Role::Engine && lane.version >= version;
+    /// The lanes of engines.
+    pub(crate) fn of_engines(&self) -> Vec<LaneId> {
+        let is_wanted = |lane: &Lane| lane.hello.role == Role::Engine;
         self.up.iter().filter(|(_, lane)| is_wanted(lane)).map(|(id, _)| *id).collect()
     }
 

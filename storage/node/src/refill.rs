@@ -24,7 +24,6 @@ use std::time::{Duration, Instant};
 use halfmoon_fold::Key;
 use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
-use halfmoon_wire::version::REFILLING;
 use halfmoon_wire::{
     Epoch, Hello, Message, NodeId, Outline, Role, SeqNum, StateReply, StateRequest, StoredItem,
     broken,
@@ -235,10 +234,10 @@ impl Refill {
         }
     }
 
-    /// Notes that a lane of this version is up.
-    pub(crate) fn lane_up(&mut self, lane: LaneId, hello: &Hello, version: u16, now: Instant) {
+    /// Notes that a lane is up.
+    pub(crate) fn lane_up(&mut self, lane: LaneId, hello: &Hello, now: Instant) {
         let Some(pass) = self.pass.as_mut().filter(|pass| pass.lane == Some(lane)) else { return };
-        if (hello.node, hello.role) != (pass.peers[0].node, Role::Storage) || version < REFILLING {
+        if (hello.node, hello.role) != (pass.peers[0].node, Role::Storage) {
             return self.fail(now);
         }
         (pass.stage, pass.due) = (Stage::Ready, now);

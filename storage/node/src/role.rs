@@ -26,7 +26,6 @@ use halfmoon_meta::{ClusterInfo, MetaStore, cluster};
 use halfmoon_transport::{
     Access, Carrier, Endpoint, HeapMemory, LaneId, PeerLane, Traffic, Transport, Wake,
 };
-use halfmoon_wire::version::PACKED_RESULTS;
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum, StoreTroubles};
 
 use crate::contact::Contact;
@@ -156,10 +155,7 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
             state_trimmed: state_log.log.accepted().trimmed.0,
         };
         let may_copy = || Ok(cluster::read(&*meta)?.members.nodes().len() > 1);
-        // Without an answer, the directory stays as it is until the next start.
-        if !is_new && cluster::read(&*meta).is_ok_and(|info| info.lane_version >= PACKED_RESULTS) {
-            directory.allow_packed_results(&mut identity)?;
-        }
+        directory.allow_packed_results(&mut identity)?;
         let setup = StoreSetup::of(&config, &identity, wake.clone());
         let store = repair::open(&directory, &mut identity, logs, may_copy, &setup, &state_dir)?;
         if store.lost_state.is_some()

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use halfmoon_transport::LaneId;
-use halfmoon_wire::version::VIEWS;
 use halfmoon_wire::{Hello, Incarnation, NodeId, Role, SeqNum, StateReply};
 
 use crate::copy::{CopyStep, PageError, StateCopy};
@@ -46,8 +45,8 @@ impl MergedViews {
                     if let Some(lane) = lane {
                         let (role, incarnation) = (Role::Storage, Incarnation(0));
                         let hello = Hello { cluster: 0, role, node, incarnation };
-                        // In this version, each view sends all of its pages, and none is read far ahead.
-                        self.copy.lane_up(lane, &hello, VIEWS, now);
+                        // Each view sends all of its pages, and none is read far ahead.
+                        self.copy.lane_up(lane, &hello, false, now);
                     }
                 }
                 // The lane stays open. Closing it would end the view, which may be needed again.

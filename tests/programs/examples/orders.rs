@@ -2,7 +2,7 @@
 //!
 //! A deployment has the variables `RELEASE`, a number, and `SCHEDULES`, cron expressions with `;` between
 //! them. The secrets `provider` and `database` have addresses, and `signature` is what webhooks have to show.
-//! With the variable `BANK`, it has only the functions for postings. With `KINDS`, the release decides
+//! With the variable `BANK`, it has only the functions for postings. The release decides
 //! whether the functions that sagas call are callees or children.
 
 use std::io::{Read as _, Write as _};
@@ -159,7 +159,7 @@ fn scheduled((index, cron): (usize, &str)) -> Function {
 /// A function that only asks the provider. Its kind changes with each release, from the kind `first` on.
 fn asker(name: &'static str, first: u64) -> Function {
     let function = Function::new(name, halfmoon::json(|ctx, request| ask(ctx, &request)));
-    match std::env::var_os("KINDS").and(release().ok()).map(|release| (first + release) % 3) {
+    match release().ok().map(|release| (first + release) % 3) {
         Some(1) => function.waits(),
         Some(2) => function.queue(Queue::new(name).at_once(4)),
         Some(_) | None => function,

@@ -506,7 +506,7 @@ impl<T: Transport> Endpoint<T> {
         }
 
         let Greeting { version, region: inbound, ring_id, ring_bytes, hello } = greeting;
-        let writer = RingWriter::new(ring_bytes, ring_id).for_version(version);
+        let writer = RingWriter::new(ring_bytes, ring_id);
         state.peer = Some(Peer { version, inbound, ring_bytes, writer });
         // The peer's first messages may be here already.
         self.unsettled.push(lane);

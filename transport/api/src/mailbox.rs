@@ -13,9 +13,8 @@
 //! A *position* counts bytes, and never wraps. The position of the first entry equals the ring's size.
 //!
 //! The CRC of a message is that of its payload, mixed with its position and length. So a payload for several
-//! rings is read only once. Pads, and messages on lanes of older versions, have a CRC over position, length,
-//! kind, ring id and payload. Every entry repeats the *id* of its ring, so that no entry of an earlier ring
-//! is accepted.
+//! rings is read only once. A pad has a CRC over position, length, kind and ring id. Every entry repeats the
+//! *id* of its ring, so that no entry of an earlier ring is accepted.
 //!
 //! Two more words go with each ring:
 //!
@@ -39,7 +38,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use halfmoon_wire::{Crc32c, crc32c, version};
+use halfmoon_wire::{Crc32c, crc32c};
 use thiserror::Error;
 
 use crate::contract::len_of;
@@ -63,7 +62,8 @@ pub const MESSAGE_DIVISOR: usize = 4;
 /// The receiver writes the credit each time it has read another `1 / CREDIT_DIVISOR` of the ring.
 pub const CREDIT_DIVISOR: usize = 8;
 
-/// The kind of an entry with a message, on a lane of an older version.
+/// The kind of an entry with a message whose CRC also covers its header. Nodes of 0.8.0 write such entries
+/// while they negotiate RDMA.
 const OLDER_MESSAGE: u32 = 1;
 
 /// The kind of an entry that covers the rest of a lap.
@@ -208,8 +208,6 @@ impl Placement {
 pub struct RingWriter {
     size: u64,
     ring_id: u32,
-    /// The kind of the entries with messages.
-    kind: u32,
     /// Where the next entry begins.
     position: u64,
     /// The last credit: the receiver has read the ring up to here.
@@ -225,17 +223,7 @@ impl RingWriter {
         assert!(is_ring_size(size));
         let max_message = max_message_bytes(size);
         let size = size as u64;
-        let kind = OLDER_MESSAGE;
-        Self { size, ring_id, kind, position: size, credit: size, extent: size, max_message }
-    }
-
-    /// Lets the writer use what a reader of this lane version knows. Without this, it writes for all readers.
-    #[must_use]
-    pub fn for_version(self, version: u16) -> Self {
-        Self {
-            kind: if version >= version::SHARED_CHECKSUMS { MESSAGE } else { OLDER_MESSAGE },
-            ..self
-        }
+        Self { size, ring_id, position: size, credit: size, extent: size, max_message }
     }
 
     /// Notes the credit, as the receiver has written it.
@@ -286,11 +274,8 @@ impl RingWriter {
 
         let payload_len = u32::try_from(len).map_err(|_| too_long)?;
         let header =
-            Header { position: start, len: payload_len, kind: self.kind, ring_id: self.ring_id };
-        let crc = match self.kind {
-            MESSAGE => header.mix(*payload_crc.get_or_insert_with(|| crc_of(parts))),
-            _ => header.crc(parts),
-        };
+            Header { position: start, len: payload_len, kind: MESSAGE, ring_id: self.ring_id };
+        let crc = header.mix(*payload_crc.get_or_insert_with(|| crc_of(parts)));
 
         Ok(Placement {
             pad: if start == self.position { None } else { self.pad_before(start) },

@@ -16,7 +16,7 @@ use halfmoon_transport::{
     Access, HeapMemory, LaneId, Memory, RegionId, RemoteSpan, Source, Transport as _,
 };
 
-use crate::message::{Message, Version};
+use crate::message::Message;
 
 /// The id of every ring. Ids tell apart rings that use the same memory one after the other. Here, each
 /// ring has memory of its own.
@@ -29,8 +29,8 @@ const EXTENT: usize = 0;
 /// The index of the word with the credit: up to where the peer has read the ring that this side writes to.
 const CREDIT: usize = 1;
 
-/// Before its first message, a side of [`Version::Immediates`] writes this word at the end of the peer's
-/// ring. An older peer does not look there, but it would refuse a new kind of message.
+/// Before its first message, each side writes this word at the end of the peer's ring. It says that the last
+/// write of a batch carries an immediate.
 const MARK: u64 = u64::from_le_bytes(*b"version2");
 /// The index of that word.
 const MARK_INDEX: usize = (HEAD_BYTES + MIN_RING_BYTES) / WORD - 1;
@@ -44,8 +44,8 @@ pub(crate) struct Conversation {
     writer: RingWriter,
     /// The region that the peer offers, once it has greeted.
     peer_region: Option<RegionId>,
-    /// The version that both sides speak. `None` until the peer's mark or its first message has arrived.
-    pub(crate) version: Option<Version>,
+    /// Whether the peer's mark has arrived. Without it, the lane does not use RDMA.
+    pub(crate) has_mark: bool,
     /// Whether this side has told the peer where the end of its present link is.
     pub(crate) has_sent_end: bool,
     /// The peer's greeting. It is reported once the decision is made.
@@ -70,7 +70,7 @@ impl Conversation {
             reader: RingReader::new(MIN_RING_BYTES, RING_ID),
             writer: RingWriter::new(MIN_RING_BYTES, RING_ID),
             peer_region: None,
-            version: None,
+            has_mark: false,
             has_sent_end: false,
             greeting: Vec::new(),
             deadline: None,
@@ -86,17 +86,12 @@ impl Conversation {
         self.deadline = Some(deadline);
     }
 
-    /// Tells the peer the newest version that this side speaks.
-    pub(crate) fn send_version(&mut self, tcp: &mut Tcp, lane: LaneId, version: Version) {
+    /// Writes the mark into the peer's ring.
+    pub(crate) fn send_mark(&mut self, tcp: &mut Tcp, lane: LaneId) {
         let Some(region) = self.peer_region else { return };
-        match version {
-            Version::Notes => self.version = Some(version),
-            Version::Immediates => {
-                let to = RemoteSpan { region, offset: (MARK_INDEX * WORD) as u64 };
-                // This is the lane's first write, so it fails only if the lane is down.
-                tcp.publish(lane, to, MARK).ok();
-            }
-        }
+        let to = RemoteSpan { region, offset: (MARK_INDEX * WORD) as u64 };
+        // This is the lane's first write, so it fails only if the lane is down.
+        tcp.publish(lane, to, MARK).ok();
     }
 
     /// Begins a trial. As on a new lane, no first word has arrived over RDMA yet.
@@ -164,11 +159,8 @@ impl Conversation {
     pub(crate) fn receive(&mut self) -> Option<Result<Message, Corrupt>> {
         let (head, words) = self.memory.words().split_at(HEAD_BYTES / WORD);
         let extent = u64::from_le(head[EXTENT].load(Ordering::Acquire));
-        if u64::from_le(self.memory.words()[MARK_INDEX].load(Ordering::Acquire)) == MARK {
-            self.version.get_or_insert(Version::Immediates);
-        } else if extent != 0 {
-            self.version.get_or_insert(Version::Notes);
-        }
+        self.has_mark |=
+            u64::from_le(self.memory.words()[MARK_INDEX].load(Ordering::Acquire)) == MARK;
 
         if self.reader.note_extent(extent).is_err() {
             return Some(Err(Corrupt));

@@ -31,7 +31,7 @@ use rustc_hash::FxHashMap;
 
 use crate::addresses::PortAddress;
 use crate::choice::Settings;
-use crate::message::{End, Version};
+use crate::message::End;
 use crate::note::NoteKind;
 use crate::staging::Staging;
 use crate::verbs::{
@@ -99,7 +99,6 @@ pub(crate) struct Link {
     /// The sequence number of the first packet that this end sends.
     first_packet: u32,
     stage: Stage,
-    version: Version,
     /// The memory into which the peer writes its first word. `None` once the lane is up.
     proof: Option<Registration>,
     /// Where the peer's regions are, as far as it has said.
@@ -247,7 +246,6 @@ impl Link {
             address,
             first_packet,
             stage: Stage::New,
-            version: Version::Notes,
             remotes: FxHashMap::default(),
             owed: Owed::Nothing,
             queue: VecDeque::new(),
@@ -320,15 +318,9 @@ impl Link {
     }
 
     /// Connects to the peer's end.
-    pub(crate) fn connect(
-        &mut self,
-        end: &End,
-        version: Version,
-        settings: &Settings,
-    ) -> io::Result<()> {
+    pub(crate) fn connect(&mut self, end: &End, settings: &Settings) -> io::Result<()> {
         self.pair.connect(&self.address, self.first_packet, end, settings)?;
         self.remotes.insert(proof::REGION.0, proof::remote(end));
-        self.version = version;
         self.stage = Stage::Connected;
         Ok(())
     }

@@ -12,9 +12,6 @@
 //!    and note.
 //!
 //! So the two ends always agree.
-//!
-//! A node of [`Version::Notes`] sends its end at once, even if it was dialled. Then it takes the part of the
-//! side that dialled in steps 1 and 2.
 
 use std::net::IpAddr;
 
@@ -22,15 +19,6 @@ use halfmoon_transport::NoRdma;
 
 /// The bit of a partition's key that makes a port a full member, and not a limited one.
 pub(crate) const FULL_MEMBER: u16 = 0x8000;
-
-/// How the two ends of a link talk.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Version {
-    /// Up to 0.4.0: a note follows each batch of writes, and there is only RoCE.
-    Notes,
-    /// The last write of a batch carries an immediate.
-    Immediates,
-}
 
 /// The network of a port.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +83,7 @@ pub(crate) enum Message {
     /// The sender cannot use RDMA for this lane. On a lane that uses RDMA, its link has failed.
     Refused,
     /// The sender's link has failed because memory cannot be locked. This only follows the `Refused` on a
-    /// lane that uses RDMA, after which earlier releases read nothing.
+    /// lane that uses RDMA.
     NoMemory,
     /// The sender takes part in another trial, or pauses after a successful one.
     Busy,

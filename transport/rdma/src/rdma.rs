@@ -33,7 +33,7 @@ use crate::event_poll::{ALARMS, COMPLETIONS, EventPoll};
 use crate::exposures::Exposures;
 use crate::link::{DIRECT_BYTES, LinkEvent, Stage};
 use crate::link_table::LinkTable;
-use crate::message::{Message, Version};
+use crate::message::Message;
 use crate::shared_copies::SharedCopies;
 use crate::trial_schedule::TrialSchedule;
 use crate::verbs::Device;
@@ -58,8 +58,6 @@ pub struct Rdma {
     user: UserId,
     choice: Choice,
     host: Host,
-    /// The newest version of links that this side speaks.
-    version: Version,
     /// The adapters that are open.
     devices: Vec<Arc<Device>>,
     /// If `devices` is empty, the reason.
@@ -161,12 +159,9 @@ impl LaneState {
 
     /// Why RDMA would fail again with this peer, if the end of the TCP connection suggests that.
     fn why_rdma_fails(&mut self) -> Option<NoRdma> {
-        let is_young = self.is_young();
         let conversation = self.conversation.as_mut()?;
         let has_failed = match self.phase {
             Phase::Undecided => negotiation::is_slow(conversation),
-            // Such a peer does not say whether its link has failed, or whether it restarts.
-            Phase::Up(_) if conversation.version == Some(Version::Notes) => is_young,
             Phase::Up(_) => matches!(conversation.receive(), Some(Ok(Message::Refused))),
             Phase::Closing { .. } | Phase::Ended(_) => false,
         };
@@ -233,7 +228,6 @@ impl Rdma {
             user,
             choice,
             host,
-            version: Version::Immediates,
             devices,
             no_adapter,
             why_tcp: BTreeMap::new(),
@@ -324,12 +318,11 @@ impl Rdma {
         tracing::warn!(%lane, peer, %reason, "a lane failed over RDMA");
         let lacks_memory = *reason == DownReason::Lost(std::io::ErrorKind::OutOfMemory);
         let why = if lacks_memory { NoRdma::Memory } else { NoRdma::FailedBefore };
-        let version = state.conversation.as_ref().and_then(|conversation| conversation.version);
         match &state.dialled_address {
             Some(address) => self.trials.note_lane_broken_by(why, address, Instant::now()),
             None if state.is_up() => {
                 self.send(lane, Message::Refused);
-                if lacks_memory && version == Some(Version::Immediates) {
+                if lacks_memory {
                     self.send(lane, Message::NoMemory);
                 }
             }

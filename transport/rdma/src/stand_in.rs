@@ -177,11 +177,6 @@ impl StandIn {
         self.model().class = (service_level, traffic_class);
     }
 
-    /// Lets processors see all writes in order, as they usually do on x86.
-    pub fn show_writes_in_order(&self) {
-        self.model().short_bytes = usize::MAX;
-    }
-
     /// Lets the adapter of the first or the second machine do only this much from now on.
     pub fn allow(&self, machine: usize, allowance: Allowance) {
         self.model().allowances[machine] = allowance;

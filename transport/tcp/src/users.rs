@@ -105,24 +105,13 @@ fn ask_kernel(local: SocketAddr, remote: SocketAddr) -> Result<Option<Owner>, Er
 
 /// The same from the lists of all sockets, which take milliseconds to read.
 fn look_in_proc(local: SocketAddr, remote: SocketAddr) -> Option<Owner> {
-    // A socket for IPv6 has an address of IPv4 behind these twelve bytes.
-    let mapped = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
-    let before_address: &[u8] = if local.is_ipv4() { &mapped } else { &[] };
-    [("/proc/net/tcp", &[][..]), ("/proc/net/tcp6", before_address)].into_iter().find_map(
-        |(file, before)| {
-            let ends = [local, remote].map(|end| {
-                let bytes = [before, &octets(end)].concat();
-                let in_hex = |word: &[u8; 4]| format!("{:08X}", u32::from_ne_bytes(*word));
-                let words = Vec::from_iter(bytes.as_chunks().0.iter().map(in_hex));
-                format!("{}:{:04X}", words.concat(), end.port())
-            });
-            std::fs::read_to_string(file).ok()?.lines().find_map(|line| {
-                let cells = Vec::from_iter(line.split_whitespace());
-                let number = |index: usize| cells.get(index)?.parse().ok();
-                (*cells.get(1..3)? == ends).then_some(Owner { user: number(7)?, inode: number(9)? })
-            })
-        },
-    )
+    // A socket for IPv6 may have addresses of IPv4.
+    let ends = |ends: [SocketAddr; 2]| ends.map(|end| (end.ip().to_canonical(), end.port()));
+    let mut all =
+        [procfs::net::tcp, procfs::net::tcp6].into_iter().flat_map(|list| list()).flatten();
+    let found =
+        all.find(|it| ends([it.local_address, it.remote_address]) == ends([local, remote]))?;
+    Some(Owner { user: found.uid, inode: u32::try_from(found.inode).ok()? })
 }
 
 fn octets(address: SocketAddr) -> Vec<u8> {

@@ -21,13 +21,13 @@ pub enum Condition {
         /// The position up to which the engine has seen the tag.
         after: SeqNum,
     },
-    /// The record's timestamp is not earlier than a time. Since version [`WAITING`](crate::version::WAITING).
+    /// The record's timestamp is not earlier than a time.
     NotBefore {
         /// The time, in ns since 1970.
         time_ns: u64,
     },
     /// The last record of the tag is an earlier append of the same incarnation. The sequencer may refuse this
-    /// if that record is not a recent one. Since version [`FOLLOWING`](crate::version::FOLLOWING).
+    /// if that record is not a recent one.
     LastIs {
         /// The tag.
         tag: Tag,

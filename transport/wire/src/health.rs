@@ -1,7 +1,7 @@
 //! The messages by which nodes find out who can work. They promise nothing, and only decide whether an
-//! eviction or a takeover helps. Since version [`TROUBLES`](crate::version::TROUBLES).
+//! eviction or a takeover helps.
 //!
-//! Since version [`CLOCKS`](crate::version::CLOCKS), nodes also compare their clocks and their settings by
+//! Nodes also compare their clocks and their settings by
 //! these messages.
 
 use crate::message::{put_members, take_members};
@@ -25,8 +25,6 @@ pub const TEXT_MAX_BYTES: usize = 1024;
 /// A message about the health of nodes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Health {
-    /// An engine tells each sequencer whether it can work.
-    Fitness(Fitness),
     /// The answer of the sequencer that holds an epoch.
     Standing(Box<Standing>),
     /// A standby asks a storage node whether the active sequencer is deserted.
@@ -122,8 +120,7 @@ pub struct Standing {
     pub is_slow: bool,
     /// Whether the engine has to leave new work to others, because they do not have its trouble.
     pub must_stand_aside: bool,
-    /// The clocks and settings that differ from the others, in words. A lane before version
-    /// [`CLOCKS`](crate::version::CLOCKS) must get none.
+    /// The clocks and settings that differ from the others, in words.
     pub problems: Vec<String>,
 }
 
@@ -177,7 +174,6 @@ const STANDING_WITH_PROBLEMS: u8 = 4;
 impl Health {
     pub(crate) fn encode(&self, out: &mut Writer<'_>) {
         match self {
-            Self::Fitness(fitness) => drop(out.u8(0).u8(*fitness as u8)),
             Self::Standing(standing) => {
                 let kind = if standing.problems.is_empty() { 1 } else { STANDING_WITH_PROBLEMS };
                 out.u8(kind).epoch(standing.epoch).option(standing.tail, |out, tail| {
@@ -213,7 +209,6 @@ impl Health {
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(match reader.u8()? {
-            0 => Self::Fitness(Fitness::decode(reader)?),
             kind @ (1 | STANDING_WITH_PROBLEMS) => Self::Standing(Box::new(Standing {
                 epoch: reader.epoch()?,
                 tail: reader.option(Reader::seq)?,

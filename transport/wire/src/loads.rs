@@ -19,11 +19,10 @@ pub struct Load {
     /// How many of the writes follow a write to another object. Such a write may need a fence.
     pub after_others: u32,
     /// How many of the writes are the first thing that their root logs or writes. If such a write is
-    /// log-free, it waits for the root's Init. Before version
-    /// [`SWITCH_PROGRESS`](crate::version::SWITCH_PROGRESS), engines report 0.
+    /// log-free, it waits for the root's Init.
     pub first_writes: u32,
     /// How many of the writes follow another one in a batch. Under `halfmoon-read`, such a write waits for no
-    /// append. Before version [`LINEAGES`](crate::version::LINEAGES), engines report 0.
+    /// append.
     pub batched_writes: u32,
     /// Bytes of a value, on average.
     pub value_bytes: u32,

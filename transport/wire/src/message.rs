@@ -66,8 +66,8 @@ pub struct NodeStatus {
     pub start: SeqNum,
     /// Everything up to this position is folded into the node's state store.
     pub folded: SeqNum,
-    /// More about the state store. Since version [`REPAIRS`](crate::version::REPAIRS).
-    pub store: Option<StoreStatus>,
+    /// More about the state store.
+    pub store: StoreStatus,
 }
 
 /// The status of a storage node's state store.
@@ -79,8 +79,7 @@ pub struct StoreStatus {
     pub is_behind: bool,
     /// About how many bytes the node still has to copy; 0 if it does not copy, or does not know.
     pub bytes_to_copy: u64,
-    /// What keeps the node from working. A lane before version [`TROUBLES`](crate::version::TROUBLES) must
-    /// get none.
+    /// What keeps the node from working.
     pub troubles: StoreTroubles,
 }
 
@@ -137,15 +136,12 @@ impl StoreStatus {
 
 impl NodeStatus {
     fn encode(&self, out: &mut Writer<'_>) {
-        out.u8(if self.store.is_some() { STATUS_WITH_STORE } else { STATUS });
-        out.epoch(self.promised).seq(self.end).epoch(self.epoch).seq(self.durable);
+        out.u8(STATUS).epoch(self.promised).seq(self.end).epoch(self.epoch).seq(self.durable);
         out.u64(self.copied_bytes).seq(self.start).seq(self.folded);
-        if let Some(store) = self.store {
-            store.encode(out);
-        }
+        self.store.encode(out);
     }
 
-    fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             promised: reader.epoch()?,
             end: reader.seq()?,
@@ -154,10 +150,7 @@ impl NodeStatus {
             copied_bytes: reader.u64()?,
             start: reader.seq()?,
             folded: reader.seq()?,
-            store: match kind {
-                STATUS => None,
-                _ => Some(StoreStatus::decode(reader)?),
-            },
+            store: StoreStatus::decode(reader)?,
         })
     }
 }
@@ -186,14 +179,14 @@ pub enum Message<'a> {
         answered: LocalId,
     },
     /// The engine stops, and appends nothing more. Its lease ends now, so that others take over its
-    /// unfinished roots at once. Since version [`LEAVING`](crate::version::LEAVING).
+    /// unfinished roots at once.
     Leave,
     /// Asks for the records of the log from a position on, and for all that follow.
     Follow {
         /// The position of the first record.
         from: SeqNum,
     },
-    /// Takes back `Follow`. Since version [`FORWARDING`](crate::version::FORWARDING), like the next two.
+    /// Takes back `Follow`.
     Unfollow,
     /// An engine that follows the sequencer asks whether it is to follow another engine instead.
     AskSource {
@@ -217,11 +210,10 @@ pub enum Message<'a> {
         token: u64,
         /// The last position that was ordered when the question came.
         seq: SeqNum,
-        /// The time of the sequencer's clock, in ns since 1970. `None` until the version
-        /// [`SEEDS`](crate::version::SEEDS) is active.
+        /// The time of the sequencer's clock, in ns since 1970. Every sequencer tells it.
         time_ns: Option<u64>,
         /// How much later the true time may be, in ns, because the clocks of the members differ. 0 without
-        /// such a doubt, without a time, and until the version [`TIMERS`](crate::version::TIMERS) is active.
+        /// such a doubt.
         doubt_ns: u64,
     },
     /// An append was not ordered.
@@ -266,16 +258,14 @@ pub enum Message<'a> {
         records: &'a [u8],
     },
     /// Tells a standby that the sequencer works. The loop that orders appends sends this message itself, so
-    /// heartbeats stop when the loop hangs. Since version [`CONTACTS`](crate::version::CONTACTS), storage
-    /// nodes get heartbeats, too.
+    /// heartbeats stop when the loop hangs. Storage nodes get heartbeats, too.
     Heartbeat {
         /// The epoch.
         epoch: Epoch,
         /// The last position that the sequencer knows to be committed. 0: there is none yet.
         committed: SeqNum,
     },
-    /// Asks a storage node how long it has not heard the active sequencer. Since version
-    /// [`CONTACTS`](crate::version::CONTACTS).
+    /// Asks a storage node how long it has not heard the active sequencer.
     AskContact,
     /// The answer to `AskContact`. It promises nothing.
     Contact {
@@ -519,7 +509,7 @@ pub const APPEND_EPOCH_AT: usize = 1;
 
 /// The appends of one message, each with its epoch. They are parsed without allocating memory.
 ///
-/// From version [`APPEND_BATCHES`](crate::version::APPEND_BATCHES) on, a message may consist of several
+/// A message may consist of several
 /// [`Message::Append`], back to back. The iterator ends after its first error.
 #[derive(Clone, Debug)]
 pub struct AppendViews<'a>(Option<Reader<'a>>);
@@ -560,8 +550,7 @@ const SEALED: u8 = 9;
 const READ_LOG: u8 = 12;
 const LOG_CHUNK: u8 = 13;
 const TAIL_WITH_TIME: u8 = 29;
-const STATUS: u8 = 31;
-const STATUS_WITH_STORE: u8 = 32;
+const STATUS: u8 = 32;
 const UNFOLLOW: u8 = 44;
 const ASK_SOURCE: u8 = 45;
 const SOURCE: u8 = 46;
@@ -742,7 +731,7 @@ impl<'a> Message<'a> {
             },
             22 => Self::Leave,
             30 => Self::AskStatus,
-            STATUS | STATUS_WITH_STORE => Self::Status(NodeStatus::decode(kind, &mut reader)?),
+            STATUS => Self::Status(NodeStatus::decode(&mut reader)?),
             40 => Self::AskContact,
             41 => Self::Contact { epoch: reader.epoch()?, silence_ns: reader.u64()? },
             42 => Self::AskPace,

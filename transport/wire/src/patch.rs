@@ -22,12 +22,12 @@ const BLOCK_BYTES: usize = 512;
 /// A block that differs is compared in words. Fewer equal bytes would not pay for another range.
 const WORD_BYTES: usize = 2 * NUMBER_BYTES;
 
-/// A value that consists of a stored value and a patch. Since version [`PATCHES`](crate::version::PATCHES).
+/// A value that consists of a stored value and a patch.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Patched {
     /// The stored value.
     pub id: ValueId,
-    /// Since version [`STORED_PATCHES`](crate::version::STORED_PATCHES).
+    /// What the patch follows. Patches of 0.7.0 do not say.
     pub basis: Option<Basis>,
     /// All changes since the stored patch, or else since the value was stored.
     pub patch: Patch,

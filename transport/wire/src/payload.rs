@@ -296,7 +296,7 @@ pub struct Trace {
 }
 
 /// What one call has for itself, although an earlier call may have had the same idempotency key, and so the
-/// same id. Since version [`SEEDS`](crate::version::SEEDS).
+/// same id.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Seed {
     /// Random bits that no client learns. The random numbers of the root and its callees come from them.
@@ -311,7 +311,7 @@ pub struct Seed {
     pub is_compared: bool,
 }
 
-/// What is special about the start of a root. Since version [`WAITING`](crate::version::WAITING).
+/// What is special about the start of a root.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Launch {
     /// Nothing is.
@@ -336,7 +336,7 @@ pub struct Provenance {
 }
 
 /// What a root takes over from its earlier runs, and from the root that has started it. The first run of a
-/// client's request has nothing here. Since version [`LINEAGES`](crate::version::LINEAGES).
+/// client's request has nothing here.
 ///
 /// For each position, `None` is the one at which the root has first begun.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -491,7 +491,7 @@ pub enum Body {
     /// a [`Seed`] records names.
     SideEffect { name: Option<Vec<u8>>, result: Stored },
     /// The attempt that has appended this may send its side effect once. `at_ns` is the time of the
-    /// sequencer's clock. Since version [`LINEAGES`](crate::version::LINEAGES).
+    /// sequencer's clock.
     Try { at_ns: u64 },
     /// A side effect has no result, and is not sent any more. Since the same version.
     GivenUp(GivenUp),
@@ -502,7 +502,7 @@ pub enum Body {
     /// The Init of a detached root: one that a function has started, and does not wait for.
     Detached(Box<Init>),
     /// A function has started no root, because a call with its idempotency key exists. `is_same` says whether
-    /// that has the same input. Since version [`LINEAGES`](crate::version::LINEAGES).
+    /// that has the same input.
     KeyTaken { is_same: bool },
     /// Under [`Mode::Boki`], the start of a call.
     CallIntent { call: u32 },
@@ -512,7 +512,6 @@ pub enum Body {
     Begin,
     /// The end of the instance. A root whose end has to outlive its records writes it into the
     /// [wait table](crate::wait). `trail` is what a root has done, for people, or the read set of a callee.
-    /// Only version [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
     Finish {
         status: Status,
         result: Stored,
@@ -524,8 +523,7 @@ pub enum Body {
     Cancel,
     /// A choice of the function version for further attempts of the root `instance`. If `current` is true,
     /// they run the version that was deployed when this record was appended. Otherwise, they run the version
-    /// in the root's Init. `starts` has the calls and spawns that they have to repeat, since version
-    /// [`REPAIRS`](crate::version::REPAIRS).
+    /// in the root's Init. `starts` has the calls and spawns that they have to repeat.
     Resume { current: bool, starts: Option<Stored> },
     /// A checkpoint. The root goes on from this record as a new run, and the record has the Init of that run.
     ///
@@ -561,7 +559,7 @@ pub enum Body {
 }
 
 /// What a commit says of a body that has run before earlier commits were in the log. That body has read its
-/// objects as they are just before its own record. Since version [`FOLLOWING`](crate::version::FOLLOWING).
+/// objects as they are just before its own record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Followed {
     /// The body was told no earlier time than this, in ns since 1970.

@@ -117,8 +117,7 @@ pub struct Evict {
     /// The evicted incarnation. Every earlier one is evicted as well.
     pub incarnation: Incarnation,
     /// The heirs: the engines that own the unfinished roots from here on, with their incarnations. There is
-    /// at least one, and at most [`HEIRS_MAX`]. Before version
-    /// [`SEVERAL_HEIRS`](crate::version::SEVERAL_HEIRS), there is only one.
+    /// at least one, and at most [`HEIRS_MAX`].
     pub heirs: Vec<(NodeId, Incarnation)>,
 }
 

@@ -1,5 +1,5 @@
 //! How long the cluster keeps results. The sequencer writes that into each safe point, so all members keep a
-//! result equally long, whatever their own settings are. Since version [`CLOCKS`](crate::version::CLOCKS).
+//! result equally long, whatever their own settings are.
 
 use crate::{DecodeError, Reader, Writer};
 

@@ -165,8 +165,7 @@ pub enum StateRequest<'a> {
         offset: u32,
     },
     /// Like a [`Self::Scan`] without an offset, from a member that has got entries from another node. If the
-    /// page begins with just these, the answer is [`StateReply::Same`]. Since version
-    /// [`REPAIRS`](crate::version::REPAIRS).
+    /// page begins with just these, the answer is [`StateReply::Same`].
     ScanUnless {
         /// The page begins after this stored key.
         after: &'a [u8],
@@ -176,8 +175,7 @@ pub enum StateRequest<'a> {
         digest: [u8; 32],
     },
     /// Lists the objects of a table in the order of keys: either those with a cell, or those with a base. The
-    /// answer is a [`StateReply::Page`] with the objects' keys, and without values. Since version
-    /// [`SWITCHING`](crate::version::SWITCHING).
+    /// answer is a [`StateReply::Page`] with the objects' keys, and without values.
     List {
         /// The table, and the key after which the list begins.
         after: ObjectKey<'a>,
@@ -186,7 +184,6 @@ pub enum StateRequest<'a> {
     },
     /// Lists the objects in a range of keys that have a base. The answer is a [`StateReply::Page`] with the
     /// objects' keys. The item of an object has one byte if the object exists, and none if it was deleted.
-    /// Since version [`WAITING`](crate::version::WAITING).
     ListRange {
         /// The table, and the first key of the range.
         from: ObjectKey<'a>,
@@ -204,8 +201,7 @@ pub enum StateRequest<'a> {
         end: &'a [u8],
     },
     /// Lists the roots of which a result is kept, in the order of their ids. The answer is a
-    /// [`StateReply::Page`] whose keys are these ids, in big-endian. Since version
-    /// [`REPAIRS`](crate::version::REPAIRS).
+    /// [`StateReply::Page`] whose keys are these ids, in big-endian.
     ListResults {
         /// The list begins after this root. `None`: it begins with the first one.
         after: Option<InstanceId>,
@@ -220,7 +216,7 @@ pub enum StateRequest<'a> {
         from: SeqNum,
     },
     /// Asks for the cells, stored values and binaries in a range of keys that a member has missed. The answer
-    /// is [`StateReply::Missed`]. Since version [`REFILLING`](crate::version::REFILLING).
+    /// is [`StateReply::Missed`].
     Compare {
         /// The range begins after this stored key.
         after: &'a [u8],
@@ -305,7 +301,7 @@ pub enum StateReply<'a> {
     /// value says that the object was deleted. For a stored value, the position is 0.
     Value(Option<(SeqNum, Option<ValueSource<'a>>)>),
     /// The position of a base, and the stored value that it names, perhaps with a patch. The engine may have
-    /// that value already. Since version [`PATCHES`](crate::version::PATCHES).
+    /// that value already.
     StoredBase(SeqNum, Stored),
     /// The value is longer than the landing. The node that asks has to ask again, with a landing of `len`
     /// bytes.
@@ -337,8 +333,7 @@ pub enum StateReply<'a> {
         /// When the node read them, it had folded the log at least up to here.
         folded: SeqNum,
     },
-    /// The page would begin with entries that do not read back. The scan can go on after them. Since version
-    /// [`TROUBLES`](crate::version::TROUBLES).
+    /// The page would begin with entries that do not read back. The scan can go on after them.
     Hole {
         /// The first stored key that they may have.
         first: &'a [u8],

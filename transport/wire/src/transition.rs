@@ -69,8 +69,7 @@ pub struct Transition {
     pub takeovers: u32,
     /// The latest switches, the oldest first.
     pub switches: Vec<Switch>,
-    /// How far the work of the last phase has come. Before version
-    /// [`SWITCH_PROGRESS`](crate::version::SWITCH_PROGRESS), this is the default, which is not encoded.
+    /// How far the work of the last phase has come. The default is not encoded.
     pub progress: Progress,
 }
 

@@ -105,8 +105,7 @@ pub struct Due {
     pub engine: NodeId,
 }
 
-/// The key that says that a root has to be woken as soon as its function has room. Since version
-/// [`LINEAGES`](crate::version::LINEAGES).
+/// The key that says that a root has to be woken as soon as its function has room.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ready {
     /// A hash of the function's full name, as in [`Queue`].

@@ -141,7 +141,7 @@ fn samples() -> Vec<Message<'static>> {
             copied_bytes: 1 << 30,
             start: SeqNum(3),
             folded: SeqNum(5),
-            store: None,
+            store: StoreStatus::default(),
         }),
     ]);
     samples.extend([Message::AskPace, Message::Pace { flush_ns: 90_000, transport: "rdma" }]);
@@ -191,7 +191,8 @@ fn health_samples() -> impl Iterator<Item = Health> {
             settings,
         })),
     ];
-    Fitness::ALL.into_iter().map(Health::Fitness).chain(others)
+    let check = |fitness| EngineCheck { fitness, clock_ahead_ns: 0, settings: Vec::new() };
+    Fitness::ALL.into_iter().map(move |it| Health::EngineCheck(Box::new(check(it)))).chain(others)
 }
 
 /// Requests for records of the log, and their answers.
@@ -311,7 +312,7 @@ fn refill_samples() -> Vec<Message<'static>> {
         has_damaged_values: false,
         copy_stands_still: true,
     };
-    let store = Some(StoreStatus { bytes: 1 << 40, is_behind: true, bytes_to_copy: 9, troubles });
+    let store = StoreStatus { bytes: 1 << 40, is_behind: true, bytes_to_copy: 9, troubles };
     let status = Message::Status(NodeStatus { store, ..NodeStatus::default() });
     let request = StateRequest::ScanUnless { after: b"c", count: 3, digest: [7; 32] };
     let unless = Message::State { token: 1, epoch: Epoch(2), request };

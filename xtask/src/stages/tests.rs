@@ -36,3 +36,19 @@ fn each_stage_has_a_name_of_its_own_and_runs_once() {
 fn stages_can_be_named() {
     assert_eq!(dry_run(&|stage| ["wheels", "sim"].contains(&stage.name)), ["sim", "wheels"]);
 }
+
+#[test]
+fn a_stage_is_due_if_the_code_changes_that_it_tests() {
+    for (name, folder) in [
+        ("archived clusters", "storage"),
+        ("archived clusters", "engine/registry"),
+        ("archived clusters", "engine/roots/src/base/journal*"),
+        ("archived clusters", "ffi/channel"),
+        ("full", "storage"),
+        ("chaos --snapshots", "storage"),
+        ("hosts", "deploy/cluster"),
+    ] {
+        let owns = |stage: &Stage| matches!(stage.when, When::Due(own) if own.contains(&folder));
+        assert!(all().any(|stage| stage.name == name && owns(stage)), "{name}: {folder}");
+    }
+}

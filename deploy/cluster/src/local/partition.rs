@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use halfmoon_wire::NodeId;
+use procfs::process::{FDTarget, Process};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -253,37 +253,19 @@ fn find_dialler(from: SocketAddr, to: SocketAddr, processes: &Processes) -> Opti
     // connections in pieces, and those that come and go meanwhile may hide others. So the table is read
     // several times.
     let inode = (0..TABLE_READS).find_map(|_| {
-        let table = std::fs::read_to_string("/proc/net/tcp").ok()?;
-        find_inode(&table, from, to).map(str::to_owned)
+        let mut sockets = procfs::net::tcp().ok()?.into_iter();
+        // Several connections may have the same local port.
+        sockets.find(|it| (it.local_address, it.remote_address) == (from, to)).map(|it| it.inode)
     })?;
 
-    let socket = PathBuf::from(format!("socket:[{inode}]"));
     let has_socket = |pid: u32| {
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        open.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|file| file == socket)
+        let open = Process::new(pid.cast_signed()).and_then(|process| process.fd());
+        open.into_iter()
+            .flatten()
+            .flatten()
+            .any(|file| matches!(file.target, FDTarget::Socket(it) if it == inode))
     };
     lock(processes).iter().find(|(_, pid)| has_socket(**pid)).map(|(node, _)| *node)
-}
-
-/// The inode of the socket with these two addresses in `/proc/net/tcp`. Both addresses count, because several
-/// connections may have the same local port.
-fn find_inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<&str> {
-    let (local, remote) = (in_table(local)?, in_table(remote)?);
-    for line in table.lines().skip(1) {
-        // Each line has a number, the two addresses, the state, and then other fields.
-        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        if fields.get(1) == Some(&&*local) && fields.get(2) == Some(&&*remote) {
-            return fields.get(9).copied();
-        }
-    }
-    None
-}
-
-/// An address as `/proc/net/tcp` has it. The file has IP addresses in the byte order of this machine, and
-/// ports in the usual one.
-fn in_table(address: SocketAddr) -> Option<String> {
-    let IpAddr::V4(ip) = address.ip() else { return None };
-    Some(format!("{:08X}:{:04X}", u32::from_ne_bytes(ip.octets()), address.port()))
 }
 
 #[cfg(test)]
@@ -312,21 +294,6 @@ mod tests {
         let of_another_node = Cut { node: NodeId(3), direction: CutDirection::Both };
         assert!(!of_another_node.holds_back(from_node));
         assert!(!of_another_node.holds_back(Direction { from: None, to: None }));
-    }
-
-    #[test]
-    fn sockets_are_found_by_both_of_their_addresses() {
-        let table = "  sl  local_address rem_address   st tx rx tr tm->when retrnsmt   uid  timeout inode\n\
-            0: 0200007F:1F90 0100007F:B2C2 06 00000000:00000000 00:00000000 00000000     0        0 0 1\n\
-            1: 0200007F:1F90 0100007F:B2C1 01 00000000:00000000 00:00000000 00000000     0        0 4711 1\n\
-            2: short\n";
-        let to = SocketAddr::from(([127, 0, 0, 1], 0xB2C1));
-        let inode_from = |port| find_inode(table, SocketAddr::from(([127, 0, 0, 2], port)), to);
-        // This is the table of a little-endian machine.
-        if cfg!(target_endian = "little") {
-            assert_eq!(inode_from(8080), Some("4711"));
-            assert_eq!(inode_from(8081), None);
-        }
     }
 
     /// Starts a node behind a relay, and connects to it. The node sends back what it gets. The relays take

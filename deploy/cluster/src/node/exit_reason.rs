@@ -79,7 +79,10 @@ fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
                 | NodeError::StoreBehind { .. }
                 | NodeError::Twin { .. }
         )
-    ) || matches!(cause.downcast_ref(), Some(ClusterError::Ended))
+    ) || matches!(
+        cause.downcast_ref(),
+        Some(ClusterError::Ended | ClusterError::NeedsFullStop { .. })
+    )
 }
 
 /// Whether a sequencer or an engine has ended because of a twin. After a restart, the two would take turns.

@@ -2,6 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use procfs::process::MountInfo;
+use procfs::{FromBufRead as _, ProcessCGroup, ProcessCGroups};
+
 /// Returns the text of a file, which is empty if there is none.
 pub type Read<'a> = &'a dyn Fn(&Path) -> String;
 
@@ -41,28 +44,25 @@ pub fn lowest(read: Read<'_>, controller: &str, files: &[&str]) -> Option<u64> {
 /// The directories of this process's group and of the groups above it, as far as its mounts show them.
 pub(crate) fn groups(read: Read<'_>, controller: &str) -> Vec<PathBuf> {
     let (own, mounts) = (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
-    mounts.lines().filter_map(|mount| groups_in(mount, &own, controller)).flatten().collect()
+    let own = ProcessCGroups::from_buf_read(own.as_bytes()).map(|own| own.0).unwrap_or_default();
+    let mounts = mounts.lines().filter_map(|line| MountInfo::from_line(line).ok());
+    mounts.filter_map(|mount| groups_in(&mount, &own, controller)).flatten().collect()
 }
 
-/// `mount` is a line of `mountinfo`. `None` if the mount has no groups of this controller.
-fn groups_in(mount: &str, groups: &str, controller: &str) -> Option<Vec<PathBuf>> {
-    let (place, file_system) = mount.split_once(" - ")?;
-    let has = |list: &str, name: &str| list.split(',').any(|item| item == name);
-    // The line of version 2 in `groups` names no controller.
-    let controller = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => "",
-        ["cgroup", _, options] if has(options, controller) => controller,
-        _ => return None,
-    };
-    let group = groups.lines().find_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        has(controllers, controller).then_some(Path::new(group))
+/// `None` if the mount has no groups of this controller.
+fn groups_in(mount: &MountInfo, own: &[ProcessCGroup], controller: &str) -> Option<Vec<PathBuf>> {
+    let group = own.iter().find(|group| match &mount.fs_type[..] {
+        "cgroup2" => group.hierarchy == 0,
+        "cgroup" => {
+            mount.super_options.contains_key(controller)
+                && group.controllers.iter().any(|it| it == controller)
+        }
+        _ => false,
     })?;
 
     // In a container, the mount often begins at the container's own group.
-    let mut fields = place.split(' ').skip(3).map(unescape);
-    let (top_group, mount_point) = (fields.next()?, PathBuf::from(fields.next()?));
-    let below_top = group.strip_prefix(top_group).ok()?;
+    let mount_point = PathBuf::from(unescape(mount.mount_point.to_str()?));
+    let below_top = Path::new(&group.pathname).strip_prefix(unescape(&mount.root)).ok()?;
     Some(below_top.ancestors().map(|group| mount_point.join(group)).collect())
 }
 

@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use halfmoon_wire::broken;
+use rustix::process::{Resource, getrlimit};
 
 use crate::node::limits::{self, Read};
-
-/// The memory that is assumed if a machine does not tell how much it has, in bytes.
-const ASSUMED_BYTES: u64 = 4 << 30;
 
 /// The calls of an engine may keep one part in so many of its memory. An input is copied up to three times on
 /// its way to a worker or to disk, and workers and caches need the rest.
@@ -22,15 +20,16 @@ pub(crate) fn for_calls_bytes() -> usize {
 
 /// The machine's memory in MiB, or the lowest limit of this process if that is lower.
 pub(crate) fn available_mib() -> u32 {
-    let bytes = available_bytes(&limits::read_file);
+    let machine = rustix::system::sysinfo();
+    let of_process =
+        [Resource::As, Resource::Data].into_iter().filter_map(|it| getrlimit(it).current);
+    let limits = of_process.chain(of_groups(&limits::read_file));
+    let bytes = limits.fold(machine.totalram * u64::from(machine.mem_unit), u64::min);
     u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
 }
 
-fn available_bytes(read: Read<'_>) -> u64 {
-    let total_kib = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
-        line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
-    });
-
+/// The lowest limit of this process's control groups, in bytes.
+fn of_groups(read: Read<'_>) -> Option<u64> {
     // Above `memory.high`, the kernel kills nothing, but lets the processes stand still.
     let files = ["memory.max", "memory.limit_in_bytes", "memory.high"];
     let files = &files[..files.len() - usize::from(broken!(MemoryHighIgnored))];
@@ -38,11 +37,7 @@ fn available_bytes(read: Read<'_>) -> u64 {
     // Version 1 also tells the limit of the groups that a container does not see.
     let stats = limits::groups(read, "memory").into_iter().map(|it| read(&it.join("memory.stat")));
     let of_hidden = stats.filter_map(|stat| number_after("hierarchical_memory_limit", &stat));
-    let own = read("/proc/self/limits".as_ref());
-    let of_process = ["Max address space", "Max data size"].map(|name| number_after(name, &own));
-
-    let all = of_hidden.chain(of_groups).chain(of_process.into_iter().flatten());
-    all.fold(total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024), u64::min)
+    of_hidden.chain(of_groups).min()
 }
 
 /// The file in which the kernel counts its kills in this process's control group.
@@ -68,17 +63,14 @@ mod tests {
     const VERSION_2: &str =
         "24 1 8:1 / / rw - ext4 /dev/sda1 rw\n30 25 0:26 / /c rw - cgroup2 none rw";
 
-    /// The memory of a process in these groups, on a machine with 8192 bytes.
+    /// The memory of a process in these groups.
     fn available(mounts: &str, groups: &str, limits: &[(&str, &str)]) -> u64 {
-        let machine = [
-            ("/proc/meminfo", "MemTotal:       8 kB\nMemFree: 1 kB\n"),
-            ("/proc/self/mountinfo", mounts),
-            ("/proc/self/cgroup", groups),
-        ];
-        available_bytes(&|path| {
+        let machine = [("/proc/self/mountinfo", mounts), ("/proc/self/cgroup", groups)];
+        of_groups(&|path| {
             let file = machine.iter().chain(limits).find(|(name, _)| Path::new(name) == path);
             file.map_or("", |(_, text)| text).to_owned()
         })
+        .unwrap()
     }
 
     #[test]
@@ -105,10 +97,6 @@ mod tests {
 
         let hidden = [("/c/memory/memory.stat", "cache 5\nhierarchical_memory_limit 4000\n")];
         assert_eq!(available(VERSION_1, "4:memory:/docker/a\\x2db\n", &hidden), 4000);
-
-        let own =
-            "Max data size  unlimited  unlimited  bytes\nMax address space  5000  6000  bytes\n";
-        assert_eq!(available("", "", &[("/proc/self/limits", own)]), 5000);
     }
 
     #[test]
@@ -130,9 +118,7 @@ mod tests {
 
     #[test]
     fn the_memory_of_the_machine_counts_if_no_limit_is_lower() {
-        let no_limit = [("/c/memory/memory.limit_in_bytes", "9223372036854771712\n")];
-        assert_eq!(available(VERSION_1, "4:memory:/docker/a\\x2db\n", &no_limit), 8192);
-        assert_eq!(available("", "", &[]), 8192);
-        assert_eq!(available_bytes(&|_| String::new()), ASSUMED_BYTES);
+        assert_eq!(of_groups(&|_| String::new()), None);
+        assert!((1..u32::MAX).contains(&available_mib()));
     }
 }

@@ -69,8 +69,11 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     if !wait_for_store(&*meta, &stop)? {
         return Ok(());
     }
+    version::raise_old_cluster(&*meta)?;
     if options.role == RoleName::Storage {
         meet_store(options, &meta, &stop)?;
+        // The store may have got the cluster back from this directory.
+        version::raise_old_cluster(&*meta)?;
     }
 
     options.settings.rdma.choose();
@@ -177,10 +180,22 @@ fn meet_store(options: &Run, meta: &Arc<dyn MetaStore>, stop: &AtomicBool) -> an
     }
 }
 
-/// Whether the error is [`MetaError::ShuttingDown`]. The text is compared because a transparent error hides
-/// the type of its source.
+/// Whether the error is [`MetaError::ShuttingDown`]. A transparent error hides its source, so each such
+/// wrapper is named.
 fn is_store_away(error: &anyhow::Error) -> bool {
-    format!("{error:#}").contains(&MetaError::ShuttingDown.to_string())
+    error.chain().any(|cause| {
+        let inner = if let Some(halfmoon_storage::NodeError::Meta(inner)) = cause.downcast_ref() {
+            Some(inner)
+        } else if let Some(halfmoon_sequencer::RunError::Meta(inner)) = cause.downcast_ref() {
+            Some(inner)
+        } else if let Some(halfmoon_engine::RunError::Meta(inner)) = cause.downcast_ref() {
+            Some(inner)
+        } else {
+            cause.downcast_ref()
+        };
+        matches!(inner, Some(ClusterError::Store(MetaError::ShuttingDown)))
+            || matches!(cause.downcast_ref(), Some(MetaError::ShuttingDown))
+    })
 }
 
 /// How often this process checks whether the metadata store answers, and then whether its node serves.
@@ -453,4 +468,23 @@ fn storage_role(
         Durability::MemoryQuorum => halfmoon_storage::Durability::MemoryQuorum,
     };
     role
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_abandoned_store_is_recognized_by_its_type_in_the_error_of_each_role() {
+        let away = || ClusterError::Store(MetaError::ShuttingDown);
+        let errors: [anyhow::Error; 5] = [
+            away().into(),
+            ClusterError::Unknown(MetaError::ShuttingDown).into(),
+            halfmoon_storage::NodeError::Meta(away()).into(),
+            halfmoon_sequencer::RunError::Meta(away()).into(),
+            halfmoon_engine::RunError::Meta(away()).into(),
+        ];
+        assert!(errors.iter().all(is_store_away));
+        assert!(!is_store_away(&anyhow::anyhow!("{}", away())));
+    }
 }

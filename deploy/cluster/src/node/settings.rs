@@ -15,7 +15,6 @@ use halfmoon_sequencer::REPLACE_AFTER_S_DEFAULT;
 use halfmoon_storage::Partition;
 use halfmoon_tls::Certificates;
 use halfmoon_wire::Versions;
-use halfmoon_wire::version::{PACKED_RESULTS, REPAIRS};
 use serde_json::{Value, json};
 
 use crate::node::{limits, memory};
@@ -72,7 +71,7 @@ pub struct NodeSettings {
 
     /// Seconds after which a spare replaces a storage node that does not answer. The replaced node cannot
     /// come back. 0: never.
-    #[arg(long, visible_alias = "replace-after", default_value_t = REPLACE_AFTER_S_DEFAULT,
+    #[arg(long, default_value_t = REPLACE_AFTER_S_DEFAULT,
         env = "HALFMOON_REPLACE_AFTER_S", value_name = "SECONDS",
         value_parser = clap::value_parser!(u32).range(REPLACE_AFTER_S))]
     pub replace_after_s: u32,
@@ -323,9 +322,7 @@ impl NodeSettings {
 
         let usual = if is_alone { halfmoon_storage::parts_of_machine() } else { Partition::ONE };
         let chosen = self.state_parts.and_then(|parts| Partition::new(parts.into()));
-        // A node with an earlier lane version has to be able to go back to that release.
-        config.role.state_parts = (self.lane_version >= REPAIRS).then(|| chosen.unwrap_or(usual));
-        config.role.packs_results = self.lane_version >= PACKED_RESULTS;
+        config.role.state_parts = Some(chosen.unwrap_or(usual));
     }
 
     /// Sets up an engine as these settings say.
@@ -527,7 +524,7 @@ mod tests {
         let command = "node --transport tcp --polling adaptive --replace-after-s 1 --segment-mib 2 \
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 --stop-notice-s 6 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
-                    --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
+                    --metrics-dir /m --tokens /t --lane-version 12 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
                     --allowed-hosts a.example,b.example --state-cache-mib 17 --state-parts 3 \
                     --rdma-device mlx5_1:2 --rdma-pkey 0x8012";

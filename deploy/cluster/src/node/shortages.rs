@@ -112,9 +112,6 @@ fn lacks_files() -> bool {
 /// process instead. An engine names that itself, if it was a worker.
 fn lacks_memory() -> bool {
     let Some(limit) = getrlimit(Resource::As).current else { return false };
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib = status.lines().find_map(|line| {
-        line.strip_prefix("VmSize:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
-    });
-    kib.is_some_and(|kib| limit.saturating_sub(kib * 1024) < MEMORY_LEAST_BYTES)
+    let stat = procfs::process::Process::myself().and_then(|own| own.stat());
+    stat.is_ok_and(|stat| limit.saturating_sub(stat.vsize) < MEMORY_LEAST_BYTES)
 }

@@ -86,10 +86,9 @@ pub async fn wait_for_sigterm_sigint_or_sighup() {
 
 /// Whether this process ignores a signal.
 fn is_ignored(signal: SignalKind) -> bool {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    // The line has a bit for each signal, in hexadecimal digits. The lowest bit is that of signal 1.
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    let bits = ignored.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(0);
+    let status = procfs::process::Process::myself().and_then(|own| own.status());
+    // The lowest bit is that of signal 1.
+    let bits = status.map_or(0, |status| status.sigign);
     bits & (1 << (signal.as_raw_value() - 1)) != 0
 }
 

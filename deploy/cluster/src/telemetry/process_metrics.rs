@@ -2,7 +2,6 @@
 //! its disk is, whether the metadata store answers, and when the node's certificate expires.
 
 use std::fmt::Write as _;
-use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
@@ -14,10 +13,6 @@ use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 
 use crate::node::health::Health;
-
-/// `/proc` counts processor time in ticks. Linux has this many in a second on all machines that Halfmoon runs
-/// on.
-const TICKS_PER_S: f64 = 100.0;
 
 /// Which node this is, and where its figures come from.
 pub(crate) struct ProcessMetrics {
@@ -85,73 +80,34 @@ impl ProcessMetrics {
 
 /// Adds the metrics of the process. They have the names that Prometheus's own libraries use in all programs.
 fn print_process(text: &mut String) {
-    let read = |file: &str| fs::read_to_string(file).unwrap_or_default();
-    if let Some(times) = ProcessTimes::parse(&read("/proc/self/stat"), &read("/proc/stat")) {
+    let Ok(own) = procfs::process::Process::myself() else { return };
+    if let (Ok(stat), Ok(booted_s)) = (own.stat(), procfs::boot_time_secs()) {
+        let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
         let help = "Processor time that the process has used, in seconds.";
-        print(text, "process_cpu_seconds_total", "counter", help, times.cpu_s);
+        print(text, "process_cpu_seconds_total", "counter", help, seconds(stat.utime + stat.stime));
         let help = "When the process started, in seconds since 1970.";
-        print(text, "process_start_time_seconds", "gauge", help, times.started_s);
-    }
-    if let Some(bytes) = memory(&read("/proc/self/status")) {
+        print(
+            text,
+            "process_start_time_seconds",
+            "gauge",
+            help,
+            booted_s as f64 + seconds(stat.starttime),
+        );
+        let bytes = stat.rss * procfs::page_size();
         let help = "Memory of the process in bytes, without that of its workers.";
         print(text, "process_resident_memory_bytes", "gauge", help, bytes);
     }
-    if let Ok(open) = fs::read_dir("/proc/self/fd") {
-        print(text, "process_open_fds", "gauge", "Open file descriptors.", open.count());
+    if let Ok(open) = own.fd_count() {
+        print(text, "process_open_fds", "gauge", "Open file descriptors.", open);
     }
     if let Some(most) = getrlimit(Resource::Nofile).current {
         print(text, "process_max_fds", "gauge", "Most file descriptors that may be open.", most);
     }
 }
 
-#[derive(PartialEq, Debug)]
-struct ProcessTimes {
-    /// The processor time that the process has used, in seconds.
-    cpu_s: f64,
-    /// When the process started, in seconds since 1970.
-    started_s: f64,
-}
-
-impl ProcessTimes {
-    /// Parses the `stat` file of a process and that of the machine.
-    fn parse(process_stat: &str, machine_stat: &str) -> Option<Self> {
-        // The first fields are the number and the name of the process. The name is in parentheses, and may
-        // contain anything. So the fields are counted from the last `)` on, beginning with 0.
-        let fields: Vec<&str> = process_stat.rsplit_once(')')?.1.split_whitespace().collect();
-        let seconds = |field: usize| Some(fields.get(field)?.parse::<f64>().ok()? / TICKS_PER_S);
-        let (in_user_mode_s, in_kernel_s) = (seconds(11)?, seconds(12)?);
-        let started_after_boot_s = seconds(19)?;
-
-        let mut machine_lines = machine_stat.lines();
-        let booted_s: f64 =
-            machine_lines.find_map(|line| line.strip_prefix("btime ")?.parse().ok())?;
-        Some(Self {
-            cpu_s: in_user_mode_s + in_kernel_s,
-            started_s: booted_s + started_after_boot_s,
-        })
-    }
-}
-
-/// The memory of a process in bytes, from its `status` file.
-fn memory(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? * 1024)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_figures_of_a_process_are_read_from_proc() {
-        let process = "7 (a) b) S 1 7 7 0 -1 4194304 9 0 0 0 150 50 3 4 20 0 5 0 1200 99 42 0";
-        let machine = "cpu  1 2 3\nbtime 1000\nprocesses 5\n";
-        let times = ProcessTimes { cpu_s: 2.0, started_s: 1012.0 };
-        assert_eq!(ProcessTimes::parse(process, machine), Some(times));
-        assert_eq!(ProcessTimes::parse(process, ""), None);
-        assert_eq!(ProcessTimes::parse("7 (a) S 1", machine), None);
-        assert_eq!(memory("Name:\ta\nVmRSS:\t   12 kB\nThreads:\t1\n"), Some(12 * 1024));
-    }
 
     #[test]
     fn a_node_shows_what_it_is_and_whether_it_serves() {

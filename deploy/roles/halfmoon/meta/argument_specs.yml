@@ -51,3 +51,4 @@ argument_specs:
       removed_host: {type: str}
       undo_tuning: {type: bool}
       upgrade_despite_absent: {type: bool}
+      upgrade_full_stop: {type: bool}

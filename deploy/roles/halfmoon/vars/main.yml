@@ -58,26 +58,25 @@ halfmoon_http_ports: >-
   {{ {'storage': halfmoon_storage_metrics_port, 'sequencer': halfmoon_sequencer_metrics_port}
   | combine(halfmoon_engine_port | halfmoon_engine_ports) }}
 
-# Whether the playbooks let the engines of a host pass the log on. Releases before 0.3.0 cannot, and an inventory
-# may have the setting itself. A host that is not in this run counts as one engine.
+# Whether the playbooks let the engines of a host pass the log on. An inventory may have the setting itself. A host
+# that is not in this run counts as one engine.
 halfmoon_forwards: >-
   {{ halfmoon_forward | bool if halfmoon_forward != 'auto'
-  else halfmoon_version is not match('0[.][12][.]') and 'forward' not in halfmoon_engine_settings
+  else 'forward' not in halfmoon_engine_settings
   and (halfmoon_has_forwarded if halfmoon_engines_installed
   else halfmoon_groups.engine | map('extract', hostvars) | map(attribute='halfmoon_engines_here', default=1) | map('int') | sum > 4) }}
 
 # The port at which each engine passes the log on.
 halfmoon_forward_ports: "{{ halfmoon_forward_port | halfmoon_engine_ports }}"
 
-# The transport of nodes whose settings name none. Releases before 0.9.0 use RDMA without being told.
-halfmoon_usual_transport: "{{ {'transport': 'rdma'} if halfmoon_rdma | bool and halfmoon_version is not match('0[.][1-8][.]') else {} }}"
+# The transport of nodes whose settings name none. 0.8.0 uses RDMA without being told.
+halfmoon_usual_transport: "{{ {'transport': 'rdma'} if halfmoon_rdma | bool and halfmoon_version is not match('0[.]8[.]') else {} }}"
 
 # The settings that the inventory has for engines.
 halfmoon_engine_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings.engine | default({})) }}"
 
-# Whether the playbooks give engines a key for secrets. Earlier releases do not know the setting, and an
-# inventory may name a file of its own.
-halfmoon_keeps_secrets_key: "{{ halfmoon_version is not match('0[.][12][.]') and 'secrets_key' not in halfmoon_engine_settings }}"
+# Whether the playbooks give engines a key for secrets. An inventory may name a file of its own.
+halfmoon_keeps_secrets_key: "{{ 'secrets_key' not in halfmoon_engine_settings }}"
 
 # The name of a token that has all rights.
 halfmoon_admin_token: "{{ halfmoon_tokens | dict2items | selectattr('value', 'contains', 'admin') | map(attribute='key') | first | default('') }}"

@@ -8,11 +8,10 @@ node_own: "{{ halfmoon_settings | combine(halfmoon_role_settings[node_role] | de
 # Whether the playbooks give the node a key for secrets.
 node_has_secrets_key: "{{ node_role == 'engine' and halfmoon_keeps_secrets_key | bool }}"
 
-# The names of the host for the setting `allowed_hosts`, which releases before 0.4.0 do not know. Addresses
-# and names without a dot need not be named.
+# The names of the host for the setting `allowed_hosts`. Addresses and names without a dot need not be named.
 node_host_names: >-
   {{ ([inventory_hostname, halfmoon_public_name] + halfmoon_names) | select('match', '[\w.-]+[.][\w-]*[a-zA-Z][\w-]*$')
-  | unique | list if halfmoon_version is not match('0[.][123][.]') else [] }}
+  | unique | list }}
 
 # Whether the node pins its main thread, and the file that lets its service do so.
 node_is_pinned: "{{ 'processor' in node_own }}"

@@ -1,7 +1,7 @@
 //! Keeps requests away from engines that are too old for them.
 //!
-//! An engine skips the headers, parameters and declarations that it does not know. So a request that has
-//! such a part names the lane version with which the part came, and the client asks each engine first.
+//! An engine of 0.8.0 skips the parameters that it does not know. So a request that relies on one names the
+//! lane version with which it came, and the client asks each engine first.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,16 +12,8 @@ use hyper::Method;
 use super::answers::{Expected, is_description};
 use super::{Error, NotSent};
 use crate::http::{self, Call, Patience, Reply, RequestError};
-use crate::{ErrorCode, header, path};
+use crate::{header, path};
 
-/// The lane version of 0.2.0. That release has no description of its API.
-const OF_0_2: u16 = 6;
-/// The lane version of 0.3.0. That release does not say its version.
-pub(super) const OF_0_3: u16 = 7;
-/// The lane version of 0.4.0.
-pub(super) const OF_0_4: u16 = 8;
-/// The lane version of 0.6.0.
-pub(super) const OF_0_6: u16 = 10;
 /// The lane version of 0.9.0.
 pub(super) const OF_0_9: u16 = 13;
 
@@ -43,7 +35,7 @@ impl http::Client {
         timeout: Duration,
         patience: Patience,
     ) -> Result<(), Error> {
-        if needs <= self.lane_version.load(Ordering::Relaxed).max(OF_0_2) {
+        if needs <= self.lane_version.load(Ordering::Relaxed) {
             return Ok(());
         }
 
@@ -74,9 +66,7 @@ impl http::Client {
 
         let knows = if reply.status.is_success() {
             let said = reply.header(header::LANE_VERSION).and_then(|number| number.parse().ok());
-            said.unwrap_or(OF_0_3)
-        } else if Error::of_reply(&reply).code() == Some(&ErrorCode::NoSuchPath) {
-            OF_0_2
+            said.unwrap_or(0)
         } else if reply.status.is_server_error() {
             return Err(Error::NotSent(unanswered(format!("it answers {}", reply.status))));
         } else {

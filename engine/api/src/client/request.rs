@@ -15,7 +15,7 @@ use super::answers::{
 };
 use super::error::Failure;
 use super::keys::{path_with_key, refusal_of_path};
-use super::release::{OF_0_3, OF_0_4, OF_0_6, OF_0_9};
+use super::release::OF_0_9;
 use super::{Error, NotSent};
 use crate::access::Access;
 use crate::functions::{
@@ -30,7 +30,9 @@ use crate::invocations::{
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
-use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
+use crate::objects::{
+    AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, WriteQuery, Written,
+};
 use crate::queues::{Queues, QueuesQuery};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
@@ -105,9 +107,8 @@ impl<T> Request<T> {
     }
 
     /// Sends the request only to an engine that knows this lane version.
-    #[doc(hidden)]
-    pub fn needs_lane_version(self, version: u16) -> Self {
-        Self { needs: self.needs.max(version), ..self }
+    fn needs_lane_version(self, needs: u16) -> Self {
+        Self { needs, ..self }
     }
 
     /// Sets how long the client waits for the whole answer. The default is 20 s, for a deployment 120 s, and
@@ -215,7 +216,7 @@ impl Request<Outcome> {
 
     /// Lets the function begin no earlier than this time, which is written by RFC 3339.
     pub fn start_at(self, time: &str) -> Self {
-        self.header(header::START_AT, time).needs_lane_version(OF_0_3)
+        self.header(header::START_AT, time)
     }
 
     /// Lets the call see everything that an earlier call with this cursor saw or wrote.
@@ -319,12 +320,11 @@ impl Request<Invocations> {
     /// Lists the invocations of all engines.
     pub fn invocations(query: &ListQuery) -> Self {
         document(Method::GET, with_query(path::INVOCATIONS, query))
-            .needs_lane_version(if query.id.is_some() { OF_0_3 } else { 0 })
     }
 
     /// Limits a list to a period, or turns its order around.
     pub fn by_time(self, query: &TimeQuery) -> Self {
-        Self { path: with_query(&self.path, query), ..self }.needs_lane_version(OF_0_4)
+        Self { path: with_query(&self.path, query), ..self }
     }
 }
 
@@ -334,17 +334,16 @@ impl Request<Deployment> {
         let request = document(Method::POST, with_query(path::DEPLOY, query));
         Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
             .header("content-type", "application/octet-stream")
-            .needs_lane_version(if query.prune { OF_0_3 } else { 0 })
     }
 
     /// Gives the workers of a new deployment an environment variable, which is written as `NAME=VALUE`.
     pub fn env(mut self, variable: &str) -> Self {
         let separator = if self.path.contains('?') { "&" } else { "?" };
         self.path.extend([separator, &with_query("", &[("env", variable)])[1..]]);
-        self.needs_lane_version(OF_0_3)
+        self
     }
 
-    /// Names the program of a new deployment, for people. Engines before 0.4.0 do not keep the name.
+    /// Names the program of a new deployment, for people.
     pub fn program(self, name: &str) -> Self {
         let query = ProgramQuery { program: Some(name.to_owned()) };
         Self { path: with_query(&self.path, &query), ..self }
@@ -355,7 +354,6 @@ impl Request<Deployment> {
         let query = self.path.find('?').map_or("", |start| &self.path[start..]);
         let path = [path::DEPLOY_CHECK, query].concat();
         Request { path, form: is_document::<DeployCheck>, ..self.answer_as() }
-            .needs_lane_version(OF_0_6)
     }
 
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
@@ -391,7 +389,7 @@ impl Request<Versions> {
         document(Method::GET, path::VERSIONS.to_owned())
     }
 
-    /// Counts the unfinished calls of each version, too. Engines before 0.6.0 do not.
+    /// Counts the unfinished calls of each version, too.
     pub fn with_calls(self) -> Self {
         Self { path: with_query(&self.path, &VersionsQuery { calls: true }), ..self }
             .timeout(MANY_WITHIN)
@@ -434,7 +432,7 @@ impl Request<Schedules> {
 impl Request<Queues> {
     /// Lists the queues, or the keys of one.
     pub fn queues(query: &QueuesQuery) -> Self {
-        document(Method::GET, with_query(path::QUEUES, query)).needs_lane_version(OF_0_4)
+        document(Method::GET, with_query(path::QUEUES, query))
     }
 }
 
@@ -484,6 +482,11 @@ impl Request<Written> {
         let request = document(Method::POST, path::fill(path::TABLE_WRITE, table));
         Self { body, timeout: OBJECTS_WITHIN, ..request }.header("content-type", "application/json")
     }
+
+    /// Leaves the objects as they are that exist.
+    pub fn keep_existing(self) -> Self {
+        Self { path: with_query(&self.path, &WriteQuery { keep_existing: true }), ..self }
+    }
 }
 
 impl Request<Dropped> {
@@ -503,7 +506,6 @@ impl Request<Adopted> {
     /// Adopts the table even if its database has gone back. The writes that the database lacks are lost.
     pub fn accept_loss(self) -> Self {
         Self { path: with_query(&self.path, &AdoptQuery { accept_loss: true }), ..self }
-            .needs_lane_version(OF_0_4)
     }
 }
 

@@ -131,7 +131,7 @@ impl From<FlatInvocation> for Invocation {
             .or(flat.result_text.map(Output::Text))
             .or(flat.result_bytes.map(Output::Bytes));
 
-        // Release 0.1.0 has only `status`.
+        // Short answers have only `status`.
         let progress = match (flat.state.as_deref().unwrap_or(&flat.status), output, flat.error) {
             ("accepted", ..) => Progress::Accepted,
             ("running", ..) if flat.state.is_none() && flat.attempts.is_none() => {

@@ -125,7 +125,7 @@ fn a_word_of_a_later_release_is_kept() {
 }
 
 #[test]
-fn an_invocation_of_0_1_0_gets_its_state_from_its_status() {
+fn a_short_answer_gets_its_state_from_its_status() {
     let progress = |document| from_value::<Invocation>(document).unwrap().progress;
     assert_eq!(progress(json!({ "status": "running" })), Progress::Unfinished);
     assert_eq!(

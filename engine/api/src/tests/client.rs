@@ -335,21 +335,14 @@ async fn a_malformed_request_is_not_sent() {
 
 #[tokio::test]
 async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
-    let of_0_2 = ("404 Not Found", r#"{"error":{"code":"no_such_path","message":""}}"#);
-    let of_0_3 = ("200 OK", r#"{"openapi":"3.1.0"}"#);
-    let of_0_4 = ("200 OK\r\nhalfmoon-lane-version: 8", of_0_3.1);
+    let description = r#"{"openapi":"3.1.0"}"#;
+    let too_old = ("200 OK\r\nhalfmoon-lane-version: 12", description);
     let ((old, first), (new, second)) = (listen().await, listen().await);
 
-    let deploy = |prune| Request::deploy("", &DeployQuery { prune, ..DeployQuery::default() });
-    let delayed = Request::start("f", "").start_at("2027-01-31T09:00:00Z");
-    let (pruning, with_variable) = (deploy(true), deploy(false).env("A=b"));
-    let newest = deploy(false).needs_lane_version(8);
-    for (request, too_old, new_enough) in [
-        (delayed.answer_as::<serde_json::Value>(), of_0_2, of_0_3),
-        (pruning.answer_as(), of_0_2, of_0_4),
-        (with_variable.answer_as(), of_0_2, ("403 Forbidden", "a proxy hides the path")),
-        (newest.answer_as(), of_0_3, of_0_4),
-        (Request::adopt("t").accept_loss().answer_as(), of_0_3, of_0_4),
+    let request = Request::retry("7a").answer_as::<serde_json::Value>();
+    for new_enough in [
+        ("200 OK\r\nhalfmoon-lane-version: 13", description),
+        ("403 Forbidden", "a proxy hides the path"),
     ] {
         let client = Client::from(first);
         let (refused, _) =
@@ -373,7 +366,7 @@ async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
 #[tokio::test]
 async fn the_page_of_a_proxy_is_not_taken_for_an_earlier_engine() {
     let (listener, address) = listen().await;
-    let (client, request) = (Client::from(address), Request::adopt("t").accept_loss());
+    let (client, request) = (Client::from(address), Request::retry("7a"));
     let page = answer_plainly(&listener, "200 OK", "<h1>Back soon</h1>");
     let error = tokio::join!(client.send(&request), page).0.unwrap_err();
     assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");

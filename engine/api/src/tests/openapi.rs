@@ -22,7 +22,9 @@ use crate::invocations::{
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
-use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
+use crate::objects::{
+    AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, WriteQuery, Written,
+};
 use crate::queues::{Queues, QueuesQuery};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
@@ -418,6 +420,7 @@ fn add_objects(document: &mut Document) {
     let batch = document.reference::<Batch>();
     let mut write =
         of_table(document.request(("post", path::TABLE_WRITE), "write", "deploy", "Write objects"))
+            .query::<WriteQuery>()
             .body("The batch, 40 MiB at most.", true, &[])
             .answer::<Written>(200, "The batch is durable.")
             .errors(&[BodyTimeout, Unknown]);

@@ -12,7 +12,6 @@ use std::rc::Rc;
 use halfmoon_index::Outcome;
 use halfmoon_transport::{Endpoint, Event, LaneId, SendError, Source, Transport};
 use halfmoon_wire::health::{EngineCheck, Health};
-use halfmoon_wire::version::{APPEND_BATCHES, CLOCKS, LEAVING, TROUBLES};
 use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
 use crate::core::{Core, Ended, Item, Outbox, bump};
@@ -323,9 +322,7 @@ impl<D: Directory> Session<D> {
             return;
         }
 
-        let takes_batches = endpoint.version(lane) >= APPEND_BATCHES;
-        let batch_max_bytes =
-            if takes_batches { BATCH_MAX_BYTES.min(endpoint.max_message_bytes(lane)) } else { 0 };
+        let batch_max_bytes = BATCH_MAX_BYTES.min(endpoint.max_message_bytes(lane));
         while let Some(message) = submissions.next_to_send(now_ns, batch_max_bytes) {
             match endpoint.send(lane, &[message]) {
                 Ok(()) => submissions.sent(),
@@ -376,11 +373,8 @@ impl<D: Directory> Session<D> {
         for (_, lane) in self.sequencers.lanes() {
             let is_active = self.sequencers.active() == Some(lane);
             let fitness = if is_active { check.fitness } else { for_standbys };
-            let message = Message::Health(match endpoint.version(lane) {
-                ..TROUBLES => continue,
-                TROUBLES..CLOCKS => Health::Fitness(fitness),
-                CLOCKS.. => Health::EngineCheck(Box::new(EngineCheck { fitness, ..check.clone() })),
-            });
+            let check = Box::new(EngineCheck { fitness, ..check.clone() });
+            let message = Message::Health(Health::EngineCheck(check));
             // Appends may fill the lane to the active sequencer. Its outbox goes before them.
             if is_active {
                 self.core.say(Peer::Sequencer, &message);
@@ -393,8 +387,7 @@ impl<D: Directory> Session<D> {
     /// Tells the sequencer that this engine stops, so that others take over its roots at once. If this
     /// message is lost, they take over when the engine's lease ends.
     pub(super) fn leave<T: Transport>(&self, endpoint: &mut Endpoint<T>) {
-        let lane = self.sequencers.active().filter(|_| self.role == Role::Engine);
-        if let Some(lane) = lane.filter(|lane| endpoint.version(*lane) >= LEAVING) {
+        if let Some(lane) = self.sequencers.active().filter(|_| self.role == Role::Engine) {
             endpoint.send(lane, &[&Message::Leave.to_bytes()]).ok();
         }
     }

@@ -39,15 +39,13 @@ pub struct SharedLog {
     pub members: Option<Vec<NodeId>>,
     /// The most places that the records of the log may have in tags; `None` if there is no limit.
     pub places_max: Option<u64>,
-    /// The versions that sequencers speak. `None`: those of this release.
-    pub sequencer_versions: Option<Versions>,
     /// The time of the sequencers' clocks, in ns since 1970.
     pub clock_ns: u64,
     /// How much later the true time may be, as sequencers tell it, in ns.
     pub doubt_ns: u64,
     /// Whether records have the time of those clocks. Otherwise, they have the time 0.
     pub has_timestamps: bool,
-    /// Whether some node is too old for seeds, so that sequencers do not tell the time.
+    /// Whether sequencers do not tell the time. Calls then get no seeds, like those of releases before 0.3.0.
     pub has_old_node: bool,
 }
 

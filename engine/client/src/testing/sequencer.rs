@@ -56,12 +56,11 @@ pub struct Sequencer {
 
 impl Sequencer {
     pub(super) fn new(reactor: &SharedReactor, node: NodeId, log: &LogHandle) -> Self {
-        let versions = log.borrow().sequencer_versions.unwrap_or(Versions::OURS);
         let epoch = log.borrow().epoch;
         let role = Role::Sequencer;
         let incarnation = Incarnation(epoch);
         let hello = Hello { cluster: CLUSTER, role, node, incarnation }.to_bytes();
-        let options = EndpointOptions { versions, ..EndpointOptions::new(hello) };
+        let options = EndpointOptions::new(hello);
         let mut endpoint = Endpoint::new(Tcp::new(reactor.clone()), options);
         let address = endpoint.listen("127.0.0.1:0").unwrap();
 

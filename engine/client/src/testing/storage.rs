@@ -347,7 +347,6 @@ impl Storage {
         (from, end): (ObjectKey<'_>, &[u8]),
         all: Vec<(Object, bool)>,
     ) {
-        assert!(!self.log.borrow().has_old_node, "an old node does not know this request");
         let mut items = Vec::new();
         for ((table, key), exists) in &all {
             if table == from.table && (from.key..end).contains(&&key[..]) {

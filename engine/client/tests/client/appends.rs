@@ -4,9 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
-use halfmoon_client::{AppendRequest, Appended, Limits, LogError};
-use halfmoon_wire::version::APPEND_BATCHES;
-use halfmoon_wire::{Evict, Incarnation, NodeId, Origin, RecordKind, SeqNum, Versions};
+use halfmoon_client::{AppendRequest, Appended, LogError};
+use halfmoon_wire::{Evict, Incarnation, NodeId, Origin, RecordKind, SeqNum};
 
 use super::{TAG, append, at_length, request};
 
@@ -75,22 +74,19 @@ fn an_append_that_meets_a_conflict_can_read_the_winning_record() {
 }
 
 #[test]
-fn appends_share_a_message_only_if_the_sequencer_speaks_that_version() {
-    for (version, messages) in [(APPEND_BATCHES, 1), (APPEND_BATCHES - 1, 3)] {
-        let versions = Some(Versions::up_to(version));
-        let mut world = World::with(|log| log.sequencer_versions = versions, Limits::default());
-        world.ready();
+fn appends_share_a_message() {
+    let mut world = World::new();
+    world.ready();
 
-        let log = world.driver.log();
-        world.run(async move {
-            for append in [(); 3].map(|()| log.append(&request(&[], &[TAG]))) {
-                append.await.unwrap();
-            }
-        });
+    let log = world.driver.log();
+    world.run(async move {
+        for append in [(); 3].map(|()| log.append(&request(&[], &[TAG]))) {
+            append.await.unwrap();
+        }
+    });
 
-        assert_eq!(world.append_ids(), [1, 2, 3]);
-        assert_eq!(world.sequencer.unwrap().append_messages_seen, messages, "version {version}");
-    }
+    assert_eq!(world.append_ids(), [1, 2, 3]);
+    assert_eq!(world.sequencer.unwrap().append_messages_seen, 1);
 }
 
 #[test]

@@ -125,7 +125,7 @@ fn a_store_counts_as_behind_until_its_node_says_otherwise_or_is_gone() {
     world.until("the lane", |world| !world.node(1).lanes().is_empty());
     let count = |world: &World| world.driver.log().members_with_store_behind().len();
     for is_behind in [true, false, true] {
-        let store = Some(StoreStatus { is_behind, ..StoreStatus::default() });
+        let store = StoreStatus { is_behind, ..StoreStatus::default() };
         world.node(1).tell(&Message::Status(NodeStatus { store, ..NodeStatus::default() }));
         world.until("the status", |world| count(world) == usize::from(is_behind));
     }

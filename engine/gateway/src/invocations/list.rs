@@ -75,7 +75,6 @@ pub(super) async fn gather(
     filter.with_suspended = true;
     let parts = list_everywhere(context, filter.clone(), query, time, requester);
     let mut list = with_missed(context, &filter, parts).await?;
-    // An engine of an earlier release lists calls of any time.
     list.more |= search_for(time).choose(&mut list.invocations, filter.limit);
     list.invocations.iter_mut().for_each(|row| requester.caller.withhold_in_row(row));
     Ok(list)

@@ -106,7 +106,7 @@ pub(crate) async fn by_key(
 
     let full_name = function.with_namespace();
     for form in forms {
-        let id = halfmoon_protocol::ids::root(&full_name, &form).to_string();
+        let id = halfmoon_protocol::ids::root(&full_name, form).to_string();
         match try_show(&context, &id, ShowQuery::default(), &requester).await {
             Ok(response) if response.status() == ErrorCode::UnknownInvocation.status() => {}
             Err(problem) if *problem.code() == ErrorCode::UnknownInvocation => {}

@@ -105,11 +105,9 @@ fn a_call_that_the_log_has_under_the_quoted_key_is_answered() {
         }
         ended(Ended::Returned(invoke.id.to_string().into()))
     });
-    for key in ["k1", "\"k1\""] {
-        let answer = fixture.send("POST", INVOKE, &format!("idempotency-key: {key}\r\n"), "in");
-        assert_eq!((answer.status, answer.body), (200, quoted.to_string()));
-        assert!(answer.head.contains(&format!("halfmoon-instance: {quoted}")), "{}", answer.head);
-    }
+    let answer = fixture.send("POST", INVOKE, "idempotency-key: \"k1\"\r\n", "in");
+    assert_eq!((answer.status, answer.body), (200, quoted.to_string()));
+    assert!(answer.head.contains(&format!("halfmoon-instance: {quoted}")), "{}", answer.head);
 }
 
 #[test]

@@ -328,10 +328,6 @@ impl Ops for Mock {
         self.noted(last.map_or((0, SeqNum::ZERO), |last| (last.place + 1, last.seq)))
     }
 
-    fn has_following(&self) -> bool {
-        self.is_on_engine()
-    }
-
     async fn latest(&self, tag: Tag, max: SeqNum) -> Result<Option<StreamRecord>, Never> {
         self.pause_for_collection().await;
         let found = self.stage.0.borrow().world.last(tag, max.min(self.applied_position()));
@@ -373,18 +369,14 @@ impl Ops for Mock {
         self.stage.0.borrow().checks_writes
     }
 
-    fn has_lineages(&self) -> bool {
-        true
-    }
-
-    fn has_patches(&self) -> bool {
+    /// Old strands write as releases without patches did. So do worlds without patches, which a nonce would
+    /// only make larger.
+    fn id_of_write(&self, of_step: ValueId) -> ValueId {
         let state = self.stage.0.borrow();
-        state.world.has_books && self.strand >= state.world.old_strands
-            || !state.on_engine.is_empty()
-    }
-
-    fn has_stored_patches(&self) -> bool {
-        self.has_patches()
+        let is_patchable = state.world.has_books && self.strand >= state.world.old_strands
+            || !state.on_engine.is_empty();
+        drop(state);
+        if is_patchable { crate::ids::patchable(of_step, self.nonce()) } else { of_step }
     }
 
     fn inline_max_bytes(&self) -> usize {

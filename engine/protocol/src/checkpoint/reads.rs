@@ -152,7 +152,7 @@ impl<V: Value> Versions<V> {
         value: Option<V>,
     ) -> Read {
         let Some(value) = value else { return Read::Absent };
-        if !is_long(ops, value.len_bytes()) || !ops.has_stored_patches() {
+        if !is_long(ops, value.len_bytes()) {
             return Read::Value(value.to_vec().into());
         }
 

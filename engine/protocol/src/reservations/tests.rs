@@ -3,7 +3,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::Context;
 
-use halfmoon_wire::{Epoch, LocalId, NewRecord, Origin, SeqNum, TagPlace, Writer};
+use halfmoon_wire::{Epoch, LocalId, NewRecord, Origin, SeqNum, TagPlace};
 
 use super::*;
 
@@ -181,6 +181,7 @@ fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
         exchange(&[&one, &other]);
     }
     assert!(!elsewhere.is_contended(object(b'a').tag()), "no claim is left");
+    assert!(one.apply(2, &[tag::claims()], b"nonsense").is_err());
 }
 
 #[test]
@@ -213,21 +214,6 @@ fn the_turn_of_another_engine_lasts_while_that_commits() {
     other.now_ns.update(|ns| ns + RESERVATION_MIN_NS);
     waiting.begin_run();
     assert!(reserve(&mut waiting, b"a"));
-}
-
-#[test]
-fn the_claim_of_an_earlier_release_ends_with_the_next_step_of_its_instance() {
-    let (engine, mut claim) = (StillEngine::new(1), Vec::new());
-    Writer(&mut claim).tag(Tag(7)).u64(RESERVATION_MIN_NS).u32(1).tag(object(b'a').tag());
-    engine.apply(2, &[tag::claims()], &claim).unwrap();
-    let mut waiting = engine.transaction();
-    assert!(!reserve(&mut waiting, b"a"));
-    exchange(&[&engine]);
-    assert!(!waiting.is_held());
-
-    engine.apply(2, &[Tag(7)], b"").unwrap();
-    assert!(waiting.is_held());
-    assert!(engine.apply(2, &[tag::claims()], b"nonsense").is_err());
 }
 
 #[test]

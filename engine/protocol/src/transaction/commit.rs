@@ -221,7 +221,7 @@ async fn append<O: Ops>(
     );
 
     let may_be_followed = attempt.reservation.as_ref().is_some_and(|it| it.is_held());
-    let listed_writes = (may_be_followed && attempt.ops.has_following()).then(|| writes.clone());
+    let listed_writes = may_be_followed.then(|| writes.clone());
     let followed =
         frame.predecessors().map(|_| Followed { earliest_now_ns: frame.earliest_now_ns });
     let body =

@@ -12,7 +12,7 @@ use crate::ops::Value;
 use crate::payload::Stored;
 use crate::{
     Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TXN_HELD_MAX_BYTES,
-    TXN_RANGES_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids, patches,
+    TXN_RANGES_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
 };
 
 /// The reads and writes of an open transaction, so far. A caller passes them to its callee, and gets them
@@ -302,7 +302,7 @@ async fn store<O: Ops>(
     value: &O::Value,
 ) -> ProtocolResult<Whole<O::Value>, O> {
     let id = ids::unique_value_id(identity.run, identity.instance, log.next, ops.nonce());
-    let id = patches::id_of_write(ops, id);
+    let id = ops.id_of_write(id);
     ops.put_value(object, id, value).await.map_err(Stop::Ops)?;
     Ok(Whole::Stored { id, len: value.len_bytes() })
 }

@@ -3,7 +3,7 @@
 use super::{Buffered, Frame, Whole};
 use crate::change::Writes;
 use crate::ops::Value;
-use crate::patches::{self, Change};
+use crate::patches::Change;
 use crate::payload::Stored;
 use crate::step_log::put;
 use crate::{Attempt, Object, Ops, ProtocolResult, Stop, budget, halfmoon_read, ids};
@@ -83,7 +83,7 @@ impl<V: Value> Plan<'_, V> {
         for (object, planned) in self.0 {
             let new_id = || {
                 let id = ids::transaction_value_id(run, instance, log.next, object, frame.cursor);
-                patches::id_of_write(ops, id)
+                ops.id_of_write(id)
             };
             let stored = match planned {
                 Planned::Ready(stored) => stored,

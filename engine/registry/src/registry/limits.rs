@@ -16,12 +16,6 @@ pub const CLUSTER_FUNCTIONS_MAX: usize = 16 * 1024;
 pub const CLUSTER_TABLES_MAX: usize = 16 * 1024;
 
 impl Registry {
-    /// Whether a deployment is beyond a limit, unless it has [`Deploy::exact_limits`].
-    #[must_use]
-    pub fn needs_exact_limits(&self, deploy: &Deploy) -> bool {
-        self.check_all_names(deploy).is_err()
-    }
-
     pub(super) fn check_limits(&self, deploy: &Deploy) -> Result<(), DeployError> {
         // The exact counts take longer, and are never higher.
         match self.check_all_names(deploy) {
@@ -108,7 +102,7 @@ mod tests {
         ] {
             let (registry, one) = (&mut full_of(what), deploy("shop", what, 0..1));
             assert!(!fits(registry, &Record::Deploy(one.clone())));
-            assert!(fits(registry, &removal) && registry.needs_exact_limits(&one));
+            assert!(fits(registry, &removal));
 
             assert!(!fits(
                 registry,

@@ -24,9 +24,8 @@
 //!   input. A replay has to repeat them, and another version those that have had an effect.
 //! - J9. A choice of another version takes the starts into the log, for an heir. An attempt that has begun
 //!   before the choice makes no further start.
-//! - J10. The journals of earlier releases have no starts. Before another version replays them, the root's
-//!   own version *rehearses* them: it gets their answers, and nothing is carried out. An input that this does
-//!   not bring out counts as different from any other.
+//! - J10. The journals of earlier releases have no starts. If another version replays them, each
+//!   input counts as different, until a person accepts it.
 //! - J11. Beside its entries, a journal keeps the [questions] of its side effects, transactions and writes.
 //! - J12. An attempt that ends at the refusal of a name which is not declared leaves no entry for that. The
 //!   same version gets the refusal again, and a mended one must not.

@@ -16,7 +16,6 @@ pub(crate) mod model;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use super::Base;
@@ -168,8 +167,7 @@ pub(crate) async fn fill(base: Rc<Base>) {
     loop {
         let (start, began_ns, mut pause_ns) = (base.log.start(), base.now_ns(), LOOK_EVERY_NS);
         base.kept_filter.borrow_mut().note_start(start);
-        let can_list = base.log.lane_version() >= REPAIRS;
-        let wanted = can_list.then(|| base.kept_filter.borrow_mut().wanted_list(start)).flatten();
+        let wanted = base.kept_filter.borrow_mut().wanted_list(start);
 
         if let Some(wanted @ WantedList { after, min_folded }) = wanted
             && let Ok((roots, is_last)) =

@@ -9,7 +9,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use halfmoon_wire::loads::{self, Load};
-use halfmoon_wire::version::{LINEAGES, SWITCH_PROGRESS};
 use halfmoon_wire::{NodeId, RecordRef};
 
 /// The time over which the rates of operations are averaged, in ns.
@@ -261,12 +260,11 @@ impl Meter {
     }
 
     /// The loads that this engine should report now. Only tables for which `is_wanted` is true are
-    /// considered. The loads have only what the active lane version can say.
+    /// considered.
     pub(crate) fn loads_to_report(
         &self,
         engine: NodeId,
         now_ns: u64,
-        is_active: impl Fn(u16) -> bool,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<(String, Load)> {
         let (tables, reported) = (self.tables.borrow(), self.reported.borrow());
@@ -286,13 +284,7 @@ impl Meter {
         let unused = unused.map(|table| (table, Load::default()));
 
         let mut loads = Vec::new();
-        for (table, mut load) in used.chain(unused) {
-            if load.first_writes > 0 && !is_active(SWITCH_PROGRESS) {
-                load.first_writes = 0;
-            }
-            if load.batched_writes > 0 && !is_active(LINEAGES) {
-                load.batched_writes = 0;
-            }
+        for (table, load) in used.chain(unused) {
             if needs_report(table, &load) && is_wanted(table) {
                 loads.push((table.clone(), load));
             }
@@ -442,8 +434,7 @@ mod tests {
     fn an_engine_reports_a_load_when_it_changes_and_now_and_then_while_it_is_steady() {
         let (meter, engine) = (Meter::default(), NodeId(7));
         let report = |second: u64| {
-            let loads =
-                meter.loads_to_report(engine, second * SECOND_NS, |_| true, |table| table == "t");
+            let loads = meter.loads_to_report(engine, second * SECOND_NS, |table| table == "t");
             meter.note_loads(engine, loads.clone(), second * SECOND_NS);
             loads
         };
@@ -475,7 +466,7 @@ mod tests {
             Load { reads: 26, writes: 74, after_others: 37, value_bytes: 100, ..Load::default() };
         meter.note_loads(engine, vec![("t".to_owned(), early)], 20 * SECOND_NS);
 
-        let report = |second| meter.loads_to_report(engine, second * SECOND_NS, |_| true, |_| true);
+        let report = |second| meter.loads_to_report(engine, second * SECOND_NS, |_| true);
         assert_eq!(report(21), []);
         assert_eq!(report(22)[0].1.reads, 30);
     }
@@ -493,10 +484,8 @@ mod tests {
             meter.average(second * SECOND_NS);
         }
 
-        let report =
-            |has_them| meter.loads_to_report(NodeId(7), 0, |_| has_them, |name| name == "t");
-        assert_eq!((report(true)[0].1.writes, report(true)[0].1.first_writes), (70, 20));
-        assert_eq!(report(false)[0].1.first_writes, 0, "earlier releases would skip the report");
+        let load = &meter.loads_to_report(NodeId(7), 0, |name| name == "t")[0].1;
+        assert_eq!((load.writes, load.first_writes), (70, 20));
     }
 
     #[test]

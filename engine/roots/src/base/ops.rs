@@ -31,7 +31,6 @@ use halfmoon_protocol::ops::{
 use halfmoon_protocol::payload::Kind;
 use halfmoon_protocol::reservations::FairReservation;
 use halfmoon_wire::patch::Patch;
-use halfmoon_wire::version::{FOLLOWING, PATCHES, STORED_PATCHES};
 use halfmoon_wire::{
     Condition, InstanceId, LocalId, RecordRef, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag,
 };
@@ -489,23 +488,6 @@ impl Ops for EngineOps {
 
     fn applied(&self) -> SeqNum {
         self.base.log.applied()
-    }
-
-    fn has_lineages(&self) -> bool {
-        self.base.has_lineages()
-    }
-
-    fn has_patches(&self) -> bool {
-        self.base.log.is_version_active(PATCHES - u16::from(broken!(PatchBeforeItsVersion)))
-    }
-
-    fn has_stored_patches(&self) -> bool {
-        let version = STORED_PATCHES - u16::from(broken!(StoredPatchBeforeItsVersion));
-        self.base.log.is_version_active(version)
-    }
-
-    fn has_following(&self) -> bool {
-        self.base.log.is_version_active(FOLLOWING - u16::from(broken!(FollowingBeforeItsVersion)))
     }
 
     fn has_checked_writes(&self) -> bool {

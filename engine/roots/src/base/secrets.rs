@@ -19,7 +19,7 @@ use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::version::{SAFE_DEFAULTS, WAITING};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
@@ -79,8 +79,6 @@ struct Listed {
 /// Sets or removes a secret.
 pub(crate) async fn change(base: &Rc<Base>, change: Change) -> Result<SecretChanged, NotDone> {
     tail_lease::renew(base).await?;
-    // Records that belong to no instance came with waiting.
-    base.require_version(WAITING, "secrets are stored").await?;
 
     let changed = base.append_until_first(TRIES_MAX, || try_change(base, &change)).await?;
     changed.ok_or_else(|| NotDone::unavailable("other changes of secrets came first each time"))

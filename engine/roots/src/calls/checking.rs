@@ -10,9 +10,9 @@ use halfmoon_registry::manifest::Deploy;
 use halfmoon_wire::wait::{Queue, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId};
 
+use super::Calls;
 use super::session::trial::{Obstacle, Program, Trial};
 use super::usage::{self, Found};
-use super::{Calls, sleepers};
 use crate::base::{Look, NotDone, tail_lease};
 use crate::tables::releasing::{self, DeployBinary};
 
@@ -54,9 +54,6 @@ async fn try_sample(calls: &Calls, binary: DeployBinary) -> Result<DeployCheck, 
         }
     };
     report.more = !usage::survey(calls, add).await?;
-    if !sleepers::can_be_listed(base) {
-        return Err(NotDone::unavailable("the suspended calls cannot be listed now"));
-    }
 
     // The keys of a function lie together, so a survey that ends early may have missed all of them.
     for function in program.keys().filter(|_| report.more) {

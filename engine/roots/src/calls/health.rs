@@ -13,7 +13,6 @@ use std::rc::Rc;
 use halfmoon_client::{Blockage, Findings, Stall};
 use halfmoon_host::{AcquireError, WorkerRequest};
 use halfmoon_wire::health::{CHECK_EVERY_NS, EngineCheck, Fitness, Setting};
-use halfmoon_wire::version::TROUBLES;
 use halfmoon_wire::{InstanceId, NodeId, broken};
 
 use super::{Calls, declines};
@@ -112,14 +111,12 @@ pub(crate) async fn watch(calls: Rc<Calls>) {
         base.executor.sleep(CHECK_EVERY_NS).await;
         health.machine.borrow_mut().failed_check = base.host.check().err();
         declines::exchange_offers(&calls);
-        if base.log.lane_version() >= TROUBLES {
-            health.findings.replace(base.log.check_nodes());
-            base.log.tell_fitness(EngineCheck {
-                fitness: fitness(&calls),
-                clock_ahead_ns: base.lease.clock_ahead_ns.get(),
-                settings: vec![Setting::new("keep_versions", base.deployments.versions_kept)],
-            });
-        }
+        health.findings.replace(base.log.check_nodes());
+        base.log.tell_fitness(EngineCheck {
+            fitness: fitness(&calls),
+            clock_ahead_ns: base.lease.clock_ahead_ns.get(),
+            settings: vec![Setting::new("keep_versions", base.deployments.versions_kept)],
+        });
 
         let trouble = health.trouble(base.me.engine);
         let is_alone = health.findings.borrow().must_stand_aside.unwrap_or(health.stands_aside());

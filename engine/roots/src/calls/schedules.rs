@@ -17,7 +17,6 @@ use halfmoon_protocol::payload::{Init, Launch, Lineage, Mode, Provenance, Stored
 use halfmoon_protocol::schedule::{self, Run};
 use halfmoon_registry::Function;
 use halfmoon_registry::calendar::Time;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
@@ -96,8 +95,8 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName, steps: &mut Steps) -> Re
 
     let is_before_adoption =
         written.is_some_and(|at| calls.base.registry.borrow().has_adoption_after(at));
-    let may_guard = calls.base.log.lane_version() >= SAFE_DEFAULTS
-        && found.as_ref().is_some_and(|found| found.past.is_some());
+    let may_guard =
+        calls.base.has_safe_defaults() && found.as_ref().is_some_and(|found| found.past.is_some());
     // Without a guard, only one run could count as decided on before the adoption.
     let is_latest_only = function.as_ref().is_some_and(|function| function.spec.latest_only)
         || is_before_adoption && !may_guard;
@@ -105,7 +104,7 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName, steps: &mut Steps) -> Re
 
     // A function that is removed has no schedule.
     let wanted = function.as_ref().and_then(|function| function.spec.schedule.as_ref());
-    let new_past = calls.base.has_lineages().then(|| Past::new(calls.base.random.draw()));
+    let new_past = Past::new(calls.base.random.draw());
     let decide = |time| plan::decide(wanted, missed, found.clone(), time, new_past.clone());
     let mut step = decide((now_ns, LAG_MAX_NS));
     // A plan that is too far ahead may come from a wrong time. Only one with a past can be replaced safely.
@@ -215,7 +214,7 @@ fn run_at(
     let secret = past.map(|past| past.secret).filter(|_| !broken!(ScheduleSeedDrawn));
     let secret = secret.unwrap_or_else(|| base.random.draw());
     let (root, seed) = ids::scheduled(secret, due.at_ns, base.has_safe_defaults());
-    let caused_at = planned_at.filter(|_| base.has_lineages() && !broken!(GuardNotInherited));
+    let caused_at = planned_at.filter(|_| !broken!(GuardNotInherited));
 
     let input = due.text().into_bytes();
     let queuing = queues::place_anyhow(function, &input);

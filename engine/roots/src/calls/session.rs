@@ -50,7 +50,7 @@ use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 use crate::base::flights::InFlight;
 use crate::base::hold::{Activity, Advice};
-use crate::base::journal::{Asking, Extent, Recorder, Slot};
+use crate::base::journal::{Asking, Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
 use crate::base::tree::{Awaited, Precedence, Tree};
@@ -74,9 +74,6 @@ const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
 /// How long a replay may wait for a worker while the side effects of an earlier attempt run, in ns. After
 /// that, these are ended, because they may have taken all workers.
 const FLIGHTS_WAIT_NS: u64 = 10_000_000_000;
-/// Older workers do not know `Finish::Retry`. They report a result that is too long as a panic, with an error
-/// that starts like this. Every attempt would have such a result, so the error is the function's answer.
-const OLD_TOO_LONG_ERROR: &str = "the result cannot be sent: a value has at most";
 
 /// Why an attempt broke off before its instance ended.
 pub(crate) enum AttemptLost {
@@ -106,7 +103,7 @@ pub(crate) enum AttemptLost {
     Elsewhere,
     /// The root [moves](super::roots) to the end of the log.
     Moves,
-    /// The attempt has reached its [extent](Extent), and another version goes on.
+    /// The attempt has reached its [extent](crate::base::journal::Extent), and another version goes on.
     OtherVersion,
     /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
     TooEarly(u64),
@@ -491,11 +488,7 @@ impl Session {
 
     /// Carries out operations until the function ends.
     async fn serve_operations(&mut self) -> Result<Finished, Unanswered> {
-        let is_rehearsal = self.tree.journals.borrow().extent == Extent::Rehearsal;
         loop {
-            if is_rehearsal && !self.has_entries_ahead() {
-                return Err(Unanswered::Attempt(AttemptLost::OtherVersion));
-            }
             let message = match self.attempt.batched_writes() {
                 0 => self.next_message().await?,
                 _ => self.next_message_in_batch().await?,
@@ -635,11 +628,8 @@ impl Session {
 
     /// Finds the result or the error of the instance, now that its function has ended.
     async fn conclude(&mut self, finished: Finished) -> Result<Result<Value, Value>, AttemptLost> {
-        if matches!(&finished, Finished::Crashed(text) if !text.starts_with(OLD_TOO_LONG_ERROR)) {
+        if matches!(finished, Finished::Crashed(_)) {
             self.worker.mark_panicked();
-        }
-        if let Finished::Retry { why, .. } = &finished {
-            self.find_cause_in_words(why);
         }
         self.send_batch().await.map_err(AttemptLost::Stop)?;
         if matches!(finished, Finished::Returned(_) | Finished::Failed(_))
@@ -652,7 +642,7 @@ impl Session {
             Finished::Returned(value) => Ok(value),
             Finished::Failed(error) => {
                 self.check_input_fits(&error).map_err(AttemptLost::Stop)?;
-                Err(self.with_recorded_doubt(self.children.with_doubt(error)))
+                Err(self.with_recorded_doubt(error))
             }
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
@@ -666,9 +656,6 @@ impl Session {
             Finished::Retry { why, after_ms } => {
                 let after_ns = (after_ms > 0).then(|| after_ms.saturating_mul(1_000_000));
                 return Err(AttemptLost::Retry { error: why, after_ns });
-            }
-            Finished::Crashed(text) if text.starts_with(OLD_TOO_LONG_ERROR) => {
-                Err(Value::Bytes(text.into_bytes().into()))
             }
             Finished::Crashed(text) => {
                 let panic = text.strip_prefix("panic: ");
@@ -704,7 +691,7 @@ impl Session {
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }
-        Ok(result.map_err(|error| self.marked_if_told(error)))
+        Ok(result)
     }
 
     /// Makes sure that the function may answer with what it has read.

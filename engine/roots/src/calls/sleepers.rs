@@ -28,7 +28,6 @@ use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
-use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::wait::{self, Failures, Queue, State};
 use halfmoon_wire::{InstanceId, RecordRef};
@@ -42,7 +41,7 @@ use census::Census;
 pub(crate) use children::{cancel_child, forget_children, forget_children_at_end};
 pub(crate) use deferral::Deferral;
 pub(crate) use failures::{dismiss_failure, find_failure};
-pub(crate) use keys::{can_be_listed, list as list_keys};
+pub(crate) use keys::list as list_keys;
 use leftovers::Leftovers;
 pub(crate) use missed::missed;
 use pages::{Pages, Topic};
@@ -152,13 +151,11 @@ pub(crate) fn suspension(
     let own = registry.deployment_of(&identity.function, Version(identity.version));
     let seen = attempt.deployments().filter_map(|position| registry.deployment_at(position));
     let needs = own.into_iter().chain(seen).collect();
-    let (engine, piece_bytes) =
-        (base.me.engine, if base.has_lineages() { base.piece_bytes } else { PIECE_BYTES });
     Suspension {
-        engine,
+        engine: base.me.engine,
         needs,
         journals: Some(Vec::new()),
-        piece_bytes,
+        piece_bytes: base.piece_bytes,
         trail: Vec::new(),
         failures,
     }

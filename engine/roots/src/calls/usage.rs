@@ -149,7 +149,7 @@ async fn list(
     let (mut from, end, mut count) = (vec![kind], [kind + 1], 0);
     loop {
         others.extend(calls.base.intents.borrow().roots());
-        if from == end || count >= KEYS_MAX || !sleepers::can_be_listed(&calls.base) {
+        if from == end || count >= KEYS_MAX {
             return Ok(from == end);
         }
         let page = sleepers::list_keys(calls, &from, &end).await.map_err(Halt::Ops)?;

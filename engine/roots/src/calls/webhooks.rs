@@ -97,7 +97,7 @@ pub(crate) fn hides_error(base: &Base, root: &Root) -> bool {
         let registry = base.registry.borrow();
         registry.function(name, SeqNum::MAX).is_some_and(|function| function.spec.webhook.is_some())
     };
-    !root.has_key.get()
+    !root.may_have_key()
         && root.may_have_effects()
         && root.function.borrow().as_ref().is_some_and(is_webhook)
 }

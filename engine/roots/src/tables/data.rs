@@ -12,6 +12,7 @@ use halfmoon_protocol::TableSpec;
 use halfmoon_wire::SeqNum;
 use tokio::sync::{Semaphore, oneshot};
 
+use self::writes::Existing;
 use super::scans::Scans;
 use crate::base::stores::External;
 use crate::base::{Base, NotDone, tail_lease};
@@ -35,6 +36,9 @@ pub enum DataCommand {
     Scan(String, Scan, Reply<Page>),
     /// Write objects, and delete those without a value. A call with the answer as its cursor sees that.
     Write(String, Vec<Object>, Reply<SeqNum>),
+    /// Writes those of these objects that do not exist. The answer also counts the others that have another
+    /// value.
+    Add(String, Vec<Object>, Reply<(SeqNum, u64)>),
     /// Delete the first objects after this key. If they are the last ones, remove the table.
     Drop(String, Option<Vec<u8>>, Reply<Dropped>),
 }
@@ -118,7 +122,18 @@ pub(crate) async fn carry_out(base: Rc<Base>, data: Rc<Data>, command: DataComma
             answer(base, data, reply, Box::pin(reads::scan(base, data, &table, scan))).await;
         }
         DataCommand::Write(table, objects, reply) => {
-            answer(base, data, reply, Box::pin(writes::write(base, &table, objects))).await;
+            let write =
+                async { Ok(writes::write(base, &table, objects, Existing::Replaced).await?.0) };
+            answer(base, data, reply, Box::pin(write)).await;
+        }
+        DataCommand::Add(table, objects, reply) => {
+            answer(
+                base,
+                data,
+                reply,
+                Box::pin(writes::write(base, &table, objects, Existing::Kept)),
+            )
+            .await;
         }
         DataCommand::Drop(table, after, reply) => {
             answer(

@@ -15,7 +15,7 @@ use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Consent, LeftBehind, Record, Registry, names, variables};
 use halfmoon_wire::limits::CONDITIONS_MAX;
-use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS, TROUBLES};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 use tokio::sync::oneshot;
 
@@ -30,7 +30,7 @@ const BINARY_WITHIN_NS: u64 = 60_000_000_000;
 /// after a longer start, the binary is stored again.
 const HELD_FOR_NS: u64 = 10_000_000_000;
 /// The most tries to append a record. A try fails if another record of the registry gets into the log first.
-const TRIES_MAX: u32 = 16;
+pub(super) const TRIES_MAX: u32 = 16;
 
 /// How long a queue has to be without calls before its keys may change, in ns. The engines of earlier
 /// releases do not keep L7, so a queue with steady traffic must not count as empty between two calls.
@@ -73,7 +73,7 @@ impl DeployBinary {
             reach: self.reach.clone(),
             time_s: None,
             removes: Vec::new(),
-            exact_limits: false,
+            exact_limits: true,
             env: variables::of(&self.binary),
             manifest: self.manifest.clone(),
         }
@@ -206,7 +206,7 @@ pub(crate) async fn deploy(
     }
 
     held.take_if(|_| may_wait_for_safe_point(&base, &wanted));
-    prepare_for(&base, &wanted, consent.left_behind).await?;
+    prepare_for(&base, &wanted).await?;
     let held = match held {
         Some(held) => held,
         None => store().await?,
@@ -248,7 +248,7 @@ pub(crate) async fn roll_back(
         gate.pass(&base, &wanted).await?;
     }
     let consent = Consent::to_all(LeftBehind::Removed);
-    prepare_for(&base, &wanted, consent.left_behind).await?;
+    prepare_for(&base, &wanted).await?;
 
     let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
     release(&base, &*backlog, SeqNum::MAX, consent, |registry| kept_deployment(registry, &rollback))
@@ -265,8 +265,6 @@ pub(crate) async fn undeploy(
     if base.registry.borrow().function(&function, SeqNum::MAX).is_none() {
         return Ok(base.registry.borrow().last_version(&function).map(|_| base.log.applied()));
     }
-    base.require_version(REMOVALS, "functions are removed").await?;
-
     let appended = append_to_registry(&base, SeqNum::MAX, |registry| {
         let mut unused = registry.unused_without(&function, base.deployments.versions_kept);
         keep_for_waiters(&base, &*backlog, &mut unused, |name| *name == function);
@@ -312,27 +310,9 @@ fn may_wait_for_safe_point(base: &Base, deploy: &Deploy) -> bool {
 }
 
 /// Makes the cluster ready for a deployment.
-async fn prepare_for(
-    base: &Rc<Base>,
-    deploy: &Deploy,
-    left_behind: LeftBehind,
-) -> Result<(), NotDone> {
-    if let Some((version, what)) = deploy.manifest.needs() {
-        base.require_version(version, what).await?;
-    }
-    if !deploy.env.is_empty() {
-        base.require_version(SEEDS, "variables are deployed").await?;
-    }
-    let renews = |table| base.registry.borrow().renews(&deploy.namespace, table);
-    if deploy.manifest.tables.iter().any(renews) {
-        base.require_version(LINEAGES, "a dropped table is declared in another way").await?;
-    }
-    if base.registry.borrow().needs_exact_limits(deploy) {
-        let what = "removed functions and tables stop counting towards the limits of the cluster";
-        base.require_version(TROUBLES, what).await?;
-    }
-    if left_behind == LeftBehind::Removed {
-        base.require_version(REMOVALS, "functions are removed").await?;
+async fn prepare_for(base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
+    if deploy.manifest.needs_safe_defaults() {
+        base.require_version(SAFE_DEFAULTS, "functions have `keep_keys` or `latest_only`").await?;
     }
     if !base.registry.borrow().rekeyed_by(deploy).is_empty() {
         // The last call may have ended just now.
@@ -340,7 +320,7 @@ async fn prepare_for(
         tail_lease::renew(base).await?;
     }
     if deploy.reach.is_some() {
-        walls::raise_for_deployment(base).await.map_err(NotDone::unavailable)?;
+        walls::raise(base).await.map_err(NotDone::unavailable)?;
     }
 
     if deploy.manifest.tables.iter().any(|table| table.store.is_some()) {
@@ -391,8 +371,7 @@ fn complete(
     let changes = registry.changes_with(&wanted, consent).map_err(NotDone::refused)?;
     let removes = consent.removes(&changes).to_vec();
     let time_s = Some((base.clock_ns)() / 1_000_000_000);
-    let exact_limits = base.log.lane_version() >= TROUBLES;
-    let deploy = Deploy { time_s, removes, exact_limits, ..wanted };
+    let deploy = Deploy { time_s, removes, ..wanted };
 
     registry.check(&deploy).map_err(NotDone::refused)?;
     check_order(base, backlog, &deploy)?;
@@ -444,7 +423,7 @@ async fn append_to_registry(
 
 /// Appends a record, and returns its position. `None`: the log has a record of the registry that this engine
 /// had not applied, or a root has entered a queue whose keys the record changes (L7 in the protocols).
-pub(super) async fn try_append(
+pub(crate) async fn try_append(
     base: &Base,
     horizon: SeqNum,
     record: &Record,

@@ -26,7 +26,6 @@ use halfmoon_host::sync::first_of;
 use halfmoon_protocol::switching::change;
 use halfmoon_protocol::{Stop, TableSpec};
 use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
-use halfmoon_wire::version::SWITCHING;
 use halfmoon_wire::{Evict, Incarnation, NodeId, SeqNum};
 
 use crate::base::ops::{Halt, OpsError};
@@ -297,12 +296,6 @@ async fn try_set(
     let declared = base.registry.borrow().declared(table);
     let declared = declared.ok_or_else(|| NotDone::UnknownTable(table.to_owned()))?;
     let state = table_state(base, table).ok_or_else(|| refusal(&declared))?;
-    if !base.log.is_version_active(SWITCHING) {
-        return Err(NotDone::unavailable(
-            "some nodes run an older release, or did so a moment ago; tables can be switched once all of \
-             them run this one",
-        ));
-    }
 
     // A repeated request leaves the switch to the engine that is at work on it.
     if state.phase.is_switching() && state.change.policy == policy {

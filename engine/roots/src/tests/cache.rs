@@ -9,7 +9,6 @@ use halfmoon_client::Limits;
 use halfmoon_client::testing::World;
 use halfmoon_protocol::{Object, Stop, external};
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::version::OUTSIDE_WRITES;
 
 use super::echo;
 use crate::command::Command;
@@ -29,8 +28,7 @@ enum Found {
 /// memory.
 fn start(log_bytes: usize) -> TestEngine {
     let limits = Limits { trimmed_entries: 0, cache_bytes: log_bytes, ..Limits::default() };
-    let mut world = World::with(|_| {}, limits);
-    world.set_version(OUTSIDE_WRITES);
+    let world = World::with(|_| {}, limits);
     let manifest = br#"{"functions":[{"name":"f"}],"tables":[{"name":"t"}]}"#;
     TestEngine::new(world, Rc::new(Scripted(echo)), manifest)
 }
@@ -61,6 +59,27 @@ impl TestEngine {
 
     fn requests(&mut self) -> usize {
         (0..3).map(|node| self.world.node(node).requests + self.world.node(node).log_reads).sum()
+    }
+}
+
+#[test]
+pub(super) fn an_import_leaves_an_object_that_is_made_while_it_looks() {
+    let mut engine = start(1 << 20);
+    engine.write_object(1, Some(vec![1]));
+    let objects = |keys: &[u8], value| {
+        Vec::from_iter(
+            keys.iter().map(|key| objects::Object { key: vec![*key], value: Some(vec![value]) }),
+        )
+    };
+    // The log has this write, but the engine has not applied it when the import reads.
+    let (reply, _written) = tokio::sync::oneshot::channel();
+    let write = DataCommand::Write(TABLE.to_owned(), objects(&[2], 2), reply);
+    crate::carry_out(&engine.inner, Command::Data(Box::new(write)), &mut |_| {});
+
+    let add = |reply| DataCommand::Add(TABLE.to_owned(), objects(&[1, 2, 3], 1), reply);
+    assert_eq!(engine.ask(|reply| Command::Data(Box::new(add(reply)))).unwrap().1, 1);
+    for (key, value) in [(1, 1), (2, 2), (3, 1)] {
+        assert_eq!(engine.read_object(key), Found::Value(Some(vec![value].into())));
     }
 }
 

@@ -220,6 +220,14 @@ impl TestEngine {
         panic!("the test waited in vain for {what}");
     }
 
+    /// The problems of the status, but for those with the mocks of other nodes, which never say how far they
+    /// are.
+    pub(super) fn own_problems(&mut self) -> Vec<String> {
+        let mut problems = self.ask(Command::Describe).problems;
+        problems.retain(|problem| !problem.contains("storage node"));
+        problems
+    }
+
     /// Lets time pass.
     pub(super) fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds * 1_000_000_000 / JUMP_NS {

@@ -113,7 +113,7 @@ pub(super) fn a_failing_function_makes_no_quick_attempts() {
         engine.until("the answers", |_| answers.iter().all(|answer| !answer.is_empty()));
         total(engine) - before
     };
-    let problems = |engine: &mut TestEngine| engine.ask(Command::Describe).problems;
+    let problems = TestEngine::own_problems;
 
     assert!(attempts(&mut engine, "f", 200) < 200 * 10);
     assert_eq!(problems(&mut engine), ["attempts of f keep failing"]);

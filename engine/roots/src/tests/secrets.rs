@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use halfmoon_client::Limits;
 use halfmoon_client::testing::World;
-use halfmoon_wire::version::WAITING;
 
 use super::echo;
 use crate::base::secrets::{Change, reveal};
@@ -13,8 +12,7 @@ use crate::testing::{Scripted, TestEngine};
 
 fn start() -> TestEngine {
     // The index forgets each record as soon as it is trimmed.
-    let mut world = World::with(|_| {}, Limits { trimmed_entries: 0, ..Limits::default() });
-    world.set_version(WAITING);
+    let world = World::with(|_| {}, Limits { trimmed_entries: 0, ..Limits::default() });
     TestEngine::new(world, Rc::new(Scripted(echo)), br#"{"functions":[{"name":"f"}]}"#)
 }
 

@@ -14,7 +14,6 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::external::DELETION;
 use halfmoon_protocol::ops::Base;
 use halfmoon_registry::Owner;
-use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
 use tokio::sync::Semaphore;
 
@@ -149,9 +148,7 @@ impl Cluster {
 
     /// A new cluster with this id, whose secret names the database.
     fn undeployed(id: u128, database: Rc<Database>) -> Self {
-        let mut world = World::new();
-        world.set_version(EXTERNAL_TABLES);
-        let mut cluster = Self::start(world, INCARNATION, id, database);
+        let mut cluster = Self::start(World::new(), INCARNATION, id, database);
         let (namespace, name, value) = ("default".into(), "db".into(), Some(b"address".into()));
         let change = Box::new(Change { namespace, name, value });
         cluster.engine.ask(|reply| Command::ChangeSecret(change, reply)).unwrap();
@@ -598,7 +595,6 @@ pub(super) fn a_row_from_a_shard_that_has_gone_back_leaves_the_cache() {
 #[test]
 fn the_store_of_a_removed_table_gets_its_deletions_and_may_then_go() {
     let mut cluster = Cluster::new();
-    cluster.engine.world.set_version(LINEAGES);
     cluster.store("1");
     cluster.deploy(br#"{"functions":[{"name":"write"}]}"#).unwrap();
     for table in [LOG, CELLS] {
@@ -611,7 +607,7 @@ fn the_store_of_a_removed_table_gets_its_deletions_and_may_then_go() {
     let mut cluster = cluster.started_again(FIRST.cluster);
     cluster.until_problem(LOG, true);
     cluster.engine.pass(600);
-    assert_eq!(cluster.engine.ask(Command::Describe).problems, [""; 0]);
+    assert_eq!(cluster.engine.own_problems(), [""; 0]);
     assert_eq!(cluster.engine.inner.base.metrics.export_age_seconds.load(Ordering::Relaxed), 0);
 }
 
@@ -849,7 +845,6 @@ fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
     };
     for more in [r#""store":"db""#, r#""transactional":true,"watched":true"#] {
         let mut cluster = Cluster::undeployed(FIRST.cluster, Rc::default());
-        cluster.engine.world.set_version(LINEAGES);
         cluster.deploy(&manifest(r#",{"name":"log"}"#)).unwrap();
         cluster.put(LOG, "old", "1");
         let wanted = manifest(&format!(r#",{{"name":"log",{more}}}"#));

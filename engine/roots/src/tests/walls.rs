@@ -11,7 +11,6 @@ use halfmoon_host::value::Value;
 use halfmoon_host::{Acquiring, Host, Invocation, WorkerRequest};
 use halfmoon_registry::walls::Reach;
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::version::WALLS;
 
 use crate::command::{Command, DeployBinary, Deployed};
 use crate::testing::{ROUNDS_MAX, TestEngine, Watcher, deployment, name, scripted_worker};
@@ -66,10 +65,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster at this lane version. The default namespace and `bank` reach everything.
-    fn new(version: u16) -> Self {
-        let (mut world, witness) = (World::new(), Rc::<Witness>::default());
-        world.set_version(version);
+    /// The default namespace and `bank` reach everything.
+    fn new() -> Self {
+        let (world, witness) = (World::new(), Rc::<Witness>::default());
         let engine = TestEngine::new(world, Rc::clone(&witness) as _, MANIFEST);
         let mut cluster = Self { engine, witness };
         cluster.deploy("bank", b"bank", None);
@@ -116,7 +114,7 @@ impl Cluster {
 
 #[test]
 fn a_function_calls_and_spawns_only_what_is_in_the_reach_of_its_deployment() {
-    let mut cluster = Cluster::new(WALLS);
+    let mut cluster = Cluster::new();
     cluster.deploy("audit", b"audit", Some(&["audit"]));
     cluster.deploy("shop", b"shop", Some(&["shop", "audit", "bank.g"]));
 
@@ -152,7 +150,7 @@ fn a_function_calls_and_spawns_only_what_is_in_the_reach_of_its_deployment() {
 
 #[test]
 pub(super) fn a_later_deployment_does_not_change_the_reach_of_a_root_that_has_begun() {
-    let mut cluster = Cluster::new(WALLS);
+    let mut cluster = Cluster::new();
     let narrow = cluster.deploy("shop", b"first", Some(&["shop"]));
     let wide = cluster.deploy("shop", b"first", Some(&["shop", "bank"]));
     assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f bank.f");
@@ -172,12 +170,23 @@ pub(super) fn a_later_deployment_does_not_change_the_reach_of_a_root_that_has_be
 }
 
 #[test]
-pub(super) fn a_reach_counts_once_no_engine_of_an_older_release_is_left() {
-    let mut cluster = Cluster::new(WALLS - 1);
-    let deployed = cluster.deploy("shop", b"shop", Some(&["shop"]));
-    assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f bank.f", "as on an older engine");
+fn a_reach_from_before_the_walls_counts_once_they_are_raised() {
+    let mut cluster = Cluster::new();
+    cluster.deploy("shop", b"shop", None);
+    let base = Rc::clone(&cluster.engine.inner.base);
+    let mut deploy = base.registry.borrow().releases().last().unwrap().deploy.clone();
+    (deploy.namespace, deploy.reach) = ("shop".to_owned(), Some(Reach(vec!["shop".to_owned()])));
+    let append = async move {
+        crate::tables::releasing::try_append(
+            &base,
+            SeqNum::MAX,
+            &halfmoon_registry::Record::Deploy(deploy),
+            &[],
+        )
+        .await
+    };
+    let deployed = cluster.engine.world.run(append).unwrap().unwrap();
 
-    cluster.engine.world.set_version(WALLS);
     cluster.until(|engine| engine.inner.base.registry.borrow().has_walls());
     assert_eq!(cluster.run("shop.f", "call:bank.f"), "shop.f refused");
     assert_eq!(cluster.run("f", "call:bank.f"), "f bank.f", "it was deployed without a reach");

@@ -145,8 +145,6 @@ fn a_doubt_stays_although_a_release_reads_the_result() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        ("WordsDecide", a_retry_is_attempted_again_whatever_it_says),
-        ("WordsDecide", a_retry_is_not_in_doubt_after_a_cancel_whatever_it_says),
         ("DoubtNotRecorded", a_doubt_stays_although_a_release_reads_the_result),
         ("DoubtNotCarried", a_doubt_stays_although_a_release_reads_the_result),
         ("WrappedResultForgotten", a_doubt_stays_although_a_release_reads_the_result),

@@ -8,7 +8,6 @@ use halfmoon_client::testing::World;
 use halfmoon_roots::command::{Invoke, Invoked};
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::FOLLOWING;
 use halfmoon_wire::{InstanceId, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
 
@@ -93,7 +92,7 @@ impl SlowCall {
         let mut engine = TestEngine::deployed_in(
             World::new(),
             counters().function_with(slow).function_with(other),
-            FOLLOWING,
+            super::OLDEST,
         );
         let request = unkeyed("slow", b"");
         let (id, answer) = (request.id, engine.invoke(request));

@@ -7,7 +7,6 @@ use halfmoon::{Error, Function, Queue};
 use halfmoon_roots::command::{Ended, Invoke, Invoked, Wait};
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::TIMERS;
 
 use super::launches::HOUR_NS;
 use super::providers::Provider;
@@ -19,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 impl TestEngine {
     /// An engine with this function as `f`, in a cluster whose time is wrong.
     fn with_wrong_time(function: Function) -> Self {
-        let mut engine = Self::with_version(app_with(function), TIMERS);
+        let mut engine = Self::with_waits(app_with(function));
         engine.world.log.borrow_mut().has_timestamps = true;
         engine.pass(2 * HOUR_NS);
         engine
@@ -227,7 +226,7 @@ fn a_schedule_goes_on() {
 fn the_times_that_a_step_has_skipped_run_unless_it_is_corrected_soon() {
     for is_corrected in [false, true] {
         let function = Function::new("f", |_, _| Ok(Vec::new())).schedule("*/20 * * * *", "UTC");
-        let mut engine = TestEngine::with_version(app_with(function), TIMERS);
+        let mut engine = TestEngine::with_waits(app_with(function));
         let runs = |engine: &TestEngine| {
             engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
         };

@@ -6,10 +6,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use halfmoon::{App, Ctx, Error, Function, Result, Table};
-use halfmoon_client::testing::World;
 use halfmoon_roots::command::{Ended, Invoke, Wait};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::STORED_PATCHES;
 
 use super::launches::HOUR_NS;
 use super::{TestEngine, keyed};
@@ -76,7 +74,7 @@ fn engine_with(function: Function) -> TestEngine {
             ctx.write("t", "book", vec![input[0]; LEN]).map(|()| Vec::new())
         })
         .function_with(function.timeout(Duration::from_secs(600)));
-    let mut engine = TestEngine::deployed_in(World::new(), app, STORED_PATCHES);
+    let mut engine = TestEngine::with_waits(app);
     engine.world.log.borrow_mut().has_timestamps = true;
     engine.result("fill", "first", &[0]);
     engine

@@ -93,6 +93,41 @@ fn a_call_of_a_declined_program_is_left_to_another_engine_and_the_status_says_wh
 }
 
 #[test]
+fn the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again() {
+    let sent = Gate::new_open();
+    let at_effect = sent.clone();
+    let function = Function::new("f", move |ctx, _| {
+        ctx.side_effect(|| {
+            at_effect.pass();
+            Vec::new()
+        })?;
+        ctx.sleep(std::time::Duration::from_secs(60)).map(|()| b"done".to_vec())
+    });
+    let app = App::new().function("mark", |_, _| Ok(Vec::new()));
+    let mut engine = TestEngine::with_waits(app.function_with(function.waits().max_attempts(1)));
+    let id = engine.start();
+    engine.until("the sleep", |engine| engine.counted(|m| &m.suspensions_total) > 0);
+
+    // The release before has deployed another version, and has not recorded its SDK.
+    let manifest = engine.app.manifest();
+    engine.deploy(&manifest.replace("\"sdk\"", "\"skipped\""), None, b"unrelated");
+    let mut engine = engine.replaced_by(NEXT);
+    engine.control.outdated.borrow_mut().extend([BINARY, b"unrelated"].map(Version::of));
+    engine.run_for(90);
+    assert!(engine.names("its SDK is rust 0.6.0"), "{:?}", describe(&engine.inner).problems);
+    let new = engine.call(keyed("f", "another", b""));
+    assert!(format!("{new:?}").contains("build it again"), "{new:?}");
+    assert_eq!(engine.counted(|m| &m.roots_finished_total), 0);
+
+    engine.deploy(&manifest, None, b"rebuilt");
+    assert_eq!(
+        engine.end_or_parking(id),
+        Ok(halfmoon_roots::command::Ended::Returned("done".into()))
+    );
+    assert_eq!(sent.arrived(), 1);
+}
+
+#[test]
 fn a_root_moves_if_the_program_of_its_callee_is_declined() {
     let sent = Gate::new_open();
     let counted = sent.clone();
@@ -255,6 +290,10 @@ fn each_planted_bug_is_found() {
         an_engine_takes_an_offered_root_over_unless_that_stands_at_a_side_effect_of_a_callee;
     let crowd = after_a_kill_for_memory_fewer_calls_run_at_once_and_none_has_lost_an_attempt;
     halfmoon_wire::broken::assert_found(&[
+        (
+            "OutdatedRootStays",
+            the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again,
+        ),
         ("ProgramStopsEngine", declined),
         ("DeclinedCallRefused", declined),
         ("DeclinedRootWoken", declined),

@@ -13,7 +13,7 @@ use halfmoon_roots::command::{Choice, Command, Ended, RootStatus};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::{FOLLOWING, SAFE_DEFAULTS};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use tokio::sync::oneshot;
 
 use super::suspended::app_with;
@@ -246,7 +246,7 @@ fn a_call_from_before_the_upgrade_is_not_compared() {
     let body: Body =
         |ctx, id| ctx.write("t", "k", id).and_then(|()| ctx.call("send", id).map(drop));
     for cause in [Cause::Sleep, Cause::Takeover] {
-        let (mut engine, id, gate) = at_gate(body, cause, FOLLOWING);
+        let (mut engine, id, gate) = at_gate(body, cause, super::OLDEST);
         engine.world.set_version(SAFE_DEFAULTS);
         let (engine, error) = engine.killed().replay(id, Cause::Sleep, &gate);
         assert_eq!((engine.inner.log().lane_version(), error), (SAFE_DEFAULTS, None));

@@ -4,7 +4,6 @@ use halfmoon::{App, Ctx, Function, Queue, Result, Table};
 use halfmoon_roots::command::Invoke;
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, KEY_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX};
 use halfmoon_wire::payload::Body;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{Incarnation, NodeId};
 
 use super::{Gate, TestEngine, keyed, returned};
@@ -22,9 +21,7 @@ fn call_by_name(ctx: &mut Ctx, name: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn start(app: App) -> TestEngine {
-    let mut engine = TestEngine::with_waits(app.table(Table::new("t").transactional()));
-    engine.until("the lane version", |engine| engine.inner.log().is_version_active(REPAIRS));
-    engine
+    TestEngine::with_waits(app.table(Table::new("t").transactional()))
 }
 
 impl TestEngine {

@@ -4,10 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use halfmoon::{App, Error, Function};
-use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{Choice, Ended};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::{LINEAGES, REPAIRS};
 use halfmoon_wire::{Incarnation, InstanceId, NodeId};
 
 use super::kinds::{Kind, done};
@@ -23,8 +21,6 @@ type Books = Arc<Mutex<Vec<String>>>;
 #[derive(Clone, Copy, Debug)]
 enum Rests {
     OnDisk,
-    /// On disk, as 0.4.0 has left it.
-    BeforeUpgrade,
     /// An heir cannot suspend a call that has come no further.
     InMemory,
 }
@@ -75,8 +71,7 @@ impl Payroll {
         let (employees, paid, gate) =
             (Arc::new(Mutex::new(first)), Books::default(), Gate::default());
         let app = app(kind, Arc::clone(&employees), Arc::clone(&paid), gate.clone());
-        let version = if let Rests::BeforeUpgrade = rests { LINEAGES } else { REPAIRS };
-        let mut engine = TestEngine::with_version(app, version);
+        let mut engine = TestEngine::with_waits(app);
         let id = engine.start();
         if let Rests::InMemory = rests {
             engine.until("the bug", |engine| gate.arrived() > 0 && engine.inner.unfinished() == 1);
@@ -86,12 +81,6 @@ impl Payroll {
         engine.until_parked(id);
         match rests {
             Rests::OnDisk => engine.trim_once_suspended(),
-            Rests::BeforeUpgrade => {
-                engine.trim_once_suspended();
-                engine.world.set_version(REPAIRS);
-                engine = engine.replaced_by(HEIR);
-                engine.until("the upgrade", |engine| engine.inner.log().lane_version() == REPAIRS);
-            }
             Rests::InMemory => {
                 engine.go_on_for(Duration::from_millis(100));
                 assert_eq!(engine.inner.unfinished(), 1);
@@ -102,22 +91,6 @@ impl Payroll {
 
     fn release(&mut self) {
         self.engine.deploy(&self.engine.app.manifest(), None, b"mended");
-    }
-
-    /// Resumes the call with a new version that pays these. The old version keeps its own list.
-    fn mend(
-        &mut self,
-        kind: Option<Kind>,
-        choice: Choice,
-        employees: &'static [&'static str],
-    ) -> Result<Ended, String> {
-        let app =
-            app(kind, Arc::new(Mutex::new(employees)), Arc::clone(&self.paid), Gate::new_open());
-        let binary = employees.concat().into_bytes();
-        self.engine.control.apps.borrow_mut().insert(Version::of(&binary), app.clone());
-        self.engine.deploy(&app.manifest(), None, &binary);
-        self.engine.resume_with(self.id, Some(choice));
-        self.engine.end_or_parking(self.id)
     }
 
     /// Lets a third engine take the call over from the heir.
@@ -210,37 +183,6 @@ fn an_attempt_makes_no_further_call_once_another_version_is_chosen() {
 }
 
 #[test]
-fn the_inputs_of_a_call_from_before_an_upgrade_are_compared() {
-    for kind in [Some(Kind::Plain), Some(Kind::Queued), None] {
-        let mut payroll = Payroll::parked(kind, Rests::BeforeUpgrade, &["e2", ""]);
-        // The old version would go on now. A rehearsal must not.
-        *payroll.employees.lock().unwrap() = &["e2", "e3"];
-        let why = payroll.mend(kind, Choice::Current, &["e1", "e2"]).unwrap_err();
-        assert!(why.contains("has given another input"), "{why}");
-        assert_eq!(payroll.mend(kind, Choice::Current, &["e2", "e1"]), Ok(done()));
-        assert_eq!(payroll.paid(), ["e2", "e1"], "{kind:?}");
-    }
-
-    let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::BeforeUpgrade, &["e1", "?"]);
-    assert_eq!(payroll.mend(Some(Kind::Plain), Choice::Current, &["e1", "e2"]), Ok(done()));
-    assert_eq!(payroll.paid(), ["e1", "e2"]);
-}
-
-#[test]
-fn an_input_that_no_rehearsal_brings_out_has_to_be_accepted() {
-    let kind = Some(Kind::Plain);
-    let mut payroll = Payroll::parked(kind, Rests::BeforeUpgrade, &["e2", ""]);
-    *payroll.employees.lock().unwrap() = &[""];
-    for _ in 0..2 {
-        let why = payroll.mend(kind, Choice::Current, &["e1", "e2"]).unwrap_err();
-        assert!(why.contains("not known any more"), "{why}");
-        payroll.engine.trim_once_suspended();
-    }
-    assert_eq!(payroll.mend(kind, Choice::CurrentWithOtherInputs, &["e2", "e1"]), Ok(done()));
-    assert_eq!(payroll.paid(), ["e2", "e1"]);
-}
-
-#[test]
 fn the_same_version_is_not_compared() {
     let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::OnDisk, &["at noon", ""]);
     assert_eq!(payroll.resume(Choice::Current, &["at night"]), Ok(done()));
@@ -262,7 +204,5 @@ fn each_planted_bug_is_found() {
         ("InputsNotCarried", another_input_parks_the_call_until_a_person_accepts_it),
         ("ChoiceWithoutStarts", an_heir_compares_the_inputs_from_before_a_resume),
         ("OutdatedAttemptGoesOn", an_attempt_makes_no_further_call_once_another_version_is_chosen),
-        ("NoRehearsal", the_inputs_of_a_call_from_before_an_upgrade_are_compared),
-        ("UnknownInputPasses", an_input_that_no_rehearsal_brings_out_has_to_be_accepted),
     ]);
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use halfmoon::{App, Ctx, Error, Function, Result};
+use halfmoon::{Ctx, Error, Function, Result};
 use halfmoon_roots::command::{
     Cancelled, Command, Ended, Filter, Invoke, Invoked, Restarted, RootStatus, State, Wait,
 };
@@ -243,25 +243,6 @@ fn a_root_that_fails_unnoticed_is_listed_until_it_is_retried_or_cancelled() {
     assert_eq!(engine.answer(restarted), Restarted::Started(Invoked::Accepted));
     assert_eq!(engine.end_of(retried), returns("in"));
     assert!(engine.wait_keys().is_empty());
-}
-
-#[test]
-fn a_root_from_before_an_upgrade_is_listed_if_it_fails_after_it() {
-    let gate = Gate::default();
-    let at_gate = gate.clone();
-    let function = Function::new("f", move |_, _| {
-        at_gate.pass();
-        Err(Error::app("late"))
-    });
-    let mut engine = TestEngine::beside_old_node(App::new().function_with(function));
-    let id = engine.start();
-    engine.until_at_gate(&gate, 1);
-
-    engine.world.log.borrow_mut().has_old_node = false;
-    engine.until("the upgrade", |engine| engine.inner.log().sequencer_time_ns().is_some());
-    gate.open();
-    engine.until("the failure", |engine| engine.counted(|m| &m.failed_unnoticed) == 1);
-    assert_eq!(engine.listed(State::Failed), [id.to_string()]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Entry, Lineage};
-use halfmoon_wire::version::{LINEAGES, SAFE_DEFAULTS, WAITING};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{FunctionName, InstanceId, Origin, RecordKind, RecordRef, Tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -52,7 +52,6 @@ impl TestEngine {
             }
         };
         let mut world = World::with(prepare, Limits::default());
-        world.set_version(LINEAGES);
         world.replace_engine(HEIR);
         let mut engine = Self::in_world(world, app, PoolConfig::for_cores(2), HEIR);
         engine.catch_up();
@@ -110,28 +109,25 @@ fn drawing(drawn: &Drawn) -> App {
 
 #[test]
 fn a_call_from_a_backup_has_the_same_names_in_each_cluster() {
-    for version in [WAITING, LINEAGES] {
-        let drawn = Drawn::default();
-        let count = || drawn.lock().unwrap().len();
-        let mut first = TestEngine::with_version(drawing(&drawn), version);
-        let id = first.start();
-        first.until("the draws before the wait", |_| count() == 5);
-        let backup = first.back_up(1);
-        let has_lineages =
-            |entry: &Entry| entry.inits().any(|init| init.lineage != Lineage::default());
-        assert_eq!(first.entries().iter().any(has_lineages), version == LINEAGES);
+    let drawn = Drawn::default();
+    let count = || drawn.lock().unwrap().len();
+    let mut first = TestEngine::with_waits(drawing(&drawn));
+    let id = first.start();
+    first.until("the draws before the wait", |_| count() == 5);
+    let backup = first.back_up(1);
+    let has_lineages = |entry: &Entry| entry.inits().any(|init| init.lineage != Lineage::default());
+    assert!(first.entries().iter().any(has_lineages));
 
-        for fillers in [0, 3] {
-            let mut engine = TestEngine::restored(drawing(&drawn), &backup, fillers);
-            engine.resolve("promises", b"");
-            assert_eq!(engine.end_of(id), returns(""));
-            engine.until("all ends", |engine| engine.inner.unfinished_of_cluster() == 0);
-        }
-
-        let drawn = drawn.lock().unwrap();
-        let uuids: BTreeSet<_> = drawn.iter().map(|(_, uuid)| uuid).collect();
-        assert_eq!((drawn.len(), uuids.len()), (10, 10), "{drawn:?}");
+    for fillers in [0, 3] {
+        let mut engine = TestEngine::restored(drawing(&drawn), &backup, fillers);
+        engine.resolve("promises", b"");
+        assert_eq!(engine.end_of(id), returns(""));
+        engine.until("all ends", |engine| engine.inner.unfinished_of_cluster() == 0);
     }
+
+    let drawn = drawn.lock().unwrap();
+    let uuids: BTreeSet<_> = drawn.iter().map(|(_, uuid)| uuid).collect();
+    assert_eq!((drawn.len(), uuids.len()), (10, 10), "{drawn:?}");
 }
 
 #[test]

@@ -150,6 +150,8 @@ struct WorkerControl {
     apps: RefCell<BTreeMap<Version, App>>,
     /// The versions whose workers end before they say hello.
     failing: RefCell<BTreeSet<Version>>,
+    /// The versions whose workers name an SDK that engines decline.
+    outdated: RefCell<BTreeSet<Version>>,
     /// The workers that were started.
     started: RefCell<Vec<WorkerId>>,
     /// A worker that the kernel kills now, with its memory in MiB.
@@ -221,6 +223,12 @@ impl Spawner for ThreadWorkers {
             return events.send(Event::StartIsOver { id, within }).unwrap();
         }
         let mut inheritance = channel.inheritance();
+        if self.control.outdated.borrow().contains(&version) {
+            return drop(
+                halfmoon_channel::WorkerSide::inherit_in_process(&inheritance, "rust 0.6.0")
+                    .unwrap(),
+            );
+        }
         if self.control.lack_views.get() {
             inheritance.fds.truncate(2);
         }
@@ -621,3 +629,6 @@ fn returned(outcome: &Invoked) -> Option<&[u8]> {
     let Invoked::Ended { ended: Ended::Returned(result), .. } = outcome else { return None };
     Some(result)
 }
+
+/// The lane version of the last release.
+const OLDEST: u16 = halfmoon_wire::Versions::OURS.oldest();

@@ -9,7 +9,6 @@ use halfmoon_client::testing::{ENGINE, INCARNATION};
 use halfmoon_roots::command::{Ended, Invoked, RootStatus};
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::WAITING;
 
 use super::suspended::{HEIR, app_with};
 use super::{Gate, TestEngine, assert_parked, keyed, returned};
@@ -341,18 +340,6 @@ fn a_rival_sends_no_side_effect() {
 
     engine.world.log.borrow_mut().evict((ENGINE, INCARNATION), HEIR);
     assert_eq!(returned(&engine.answer(answer)), Some(&b"receipt"[..]));
-}
-
-#[test]
-fn a_step_with_limits_waits_until_all_nodes_can_count_its_tries() {
-    let provider = Provider::refusing(0);
-    let mut engine =
-        TestEngine::with_version(app_with(provider.function_with("f", tries(1))), WAITING);
-    let id = engine.start();
-    engine.until("the reason", |engine| {
-        engine.trouble(id).is_some_and(|why| why.contains("version 8"))
-    });
-    assert_eq!(provider.requests(), 0);
 }
 
 #[test]

@@ -10,7 +10,6 @@ use halfmoon_roots::command::{
     Command, Deployed, Ended, Invoke, Invoked, NotDone, RootStatus, Wait,
 };
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::{REPAIRS, WAITING};
 use halfmoon_wire::{InstanceId, wait};
 use tokio::sync::oneshot;
 
@@ -230,8 +229,7 @@ fn an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it() {
             paying.charge(ctx.limit_next(limits))
         });
         let app = app_with(function.waits().queue(KEYED.rate(1, HOUR)));
-        let mut engine =
-            TestEngine::with_version(app.function_with(refund.function("refund")), REPAIRS);
+        let mut engine = TestEngine::with_waits(app.function_with(refund.function("refund")));
         let id = engine.enter("a", 1);
         engine.until("the request", |_| pay.requests() == 1);
 
@@ -258,8 +256,7 @@ fn a_function_that_goes_on_after_its_last_try_waits_for_the_rate() {
             Err(Error::InDoubt(_)) => paying.charge(ctx),
             other => other,
         });
-    let mut engine =
-        TestEngine::with_version(app_with(function.queue(KEYED.rate(1, HOUR))), REPAIRS);
+    let mut engine = TestEngine::with_waits(app_with(function.queue(KEYED.rate(1, HOUR))));
     let id = engine.enter("a", 1);
     engine.until("a rest", |engine| provider.requests() > 0 && engine.inner.unfinished() == 0);
     assert_eq!(provider.requests(), 1);
@@ -439,13 +436,6 @@ fn a_call_cannot_wait_for_an_ancestor() {
     let id = engine.enter("a", 1);
     let Ended::Failed(error) = engine.end_of(id) else { panic!("it is not refused") };
     assert!(error.contains("last would wait for f, which waits for it"), "{error}");
-}
-
-#[test]
-#[should_panic(expected = "queue")]
-fn a_queue_is_not_deployed_before_all_nodes_know_queues() {
-    let function = Begun::default().function(&Gate::default());
-    TestEngine::with_version(app_with(function.queue(KEYED)), WAITING);
 }
 
 #[test]

@@ -12,7 +12,6 @@ use halfmoon_roots::command::{
 };
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::{self, assert_found};
-use halfmoon_wire::version::QUESTIONS;
 use halfmoon_workers::binaries::Binaries;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -290,9 +289,6 @@ fn the_inputs_of_callees_are_compared_under_boki() {
     };
     let mut engine =
         TestEngine::new(super::Setup { protocol: Some(Protocol::Boki), ..app(false).into() });
-    engine.world.set_version(QUESTIONS);
-    let mut engine = engine.killed();
-    engine.until("the upgrade", |engine| engine.inner.log().lane_version() == QUESTIONS);
     let id = engine.start();
     engine.until_parked(id);
 

@@ -7,7 +7,6 @@ use halfmoon_client::Limits;
 use halfmoon_client::testing::World;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::limits::INLINE_MAX_BYTES;
-use halfmoon_wire::version::TROUBLES;
 
 use super::launches::returns;
 use super::suspended::app_with;
@@ -45,7 +44,7 @@ fn before_replay(is_callee: bool, gate: &Gate, sent: &Gate) -> (TestEngine, Inst
         false => app_with(long("f")),
     };
     let world = World::with(|_| {}, Limits { cache_bytes: 0, ..Limits::default() });
-    let mut engine = TestEngine::deployed_in(world, app, TROUBLES);
+    let mut engine = TestEngine::deployed_in(world, app, super::OLDEST);
     let id = engine.start();
     engine.until_at_gate(gate, 1);
     (engine, id)

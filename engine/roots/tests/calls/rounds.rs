@@ -6,9 +6,8 @@ use std::time::Duration;
 use halfmoon::{Error, Function};
 use halfmoon_roots::command::{Choice, Ended, Invoked, RootStatus};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::payload::Body;
-use halfmoon_wire::version::LINEAGES;
-use halfmoon_wire::wait;
+use halfmoon_wire::payload::{Body, Entry};
+use halfmoon_wire::{Origin, RecordKind, RunId, tag, wait};
 
 use super::kinds::cancelled;
 use super::providers::Provider;
@@ -50,7 +49,7 @@ fn each_round_has_its_own_random_numbers_and_children_and_leaves_nothing() {
 }
 
 #[test]
-fn a_cancel_that_was_not_told_reaches_a_later_round() {
+fn a_cancel_that_just_misses_the_end_of_a_round_reaches_a_later_one() {
     let gate = super::Gate::default();
     let at_gate = gate.clone();
     let function = Function::new("f", move |ctx, input| {
@@ -60,13 +59,18 @@ fn a_cancel_that_was_not_told_reaches_a_later_round() {
         }
         ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
     });
-    // With this version, the end of a round tells nobody. With a later one, a cancel may just miss it.
-    let mut engine = TestEngine::with_version(app_with(function.waits()), LINEAGES);
+    let mut engine = TestEngine::with_waits(app_with(function.waits()));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 
-    engine.cancel(id);
+    // The sequencer puts off the record that ends the round. Another engine's request comes before it.
+    engine.world.sequencer().overloaded = usize::MAX;
     gate.open();
+    engine.until("the end of the round", |engine| engine.world.sequencer().overloaded < usize::MAX);
+    let ask = Entry { instance: id, run: RunId(0), init: None, question: None, body: Body::Ask };
+    let (origin, tags) = (Origin::default(), [tag::inbox(id)]);
+    engine.world.log.borrow_mut().put(RecordKind::Data, origin, &tags, &ask.encode());
+    engine.world.sequencer().overloaded = 0;
     assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
 }
 
@@ -109,7 +113,7 @@ fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again()
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        ("RoundForgetsCancel", a_cancel_that_was_not_told_reaches_a_later_round),
+        ("RoundForgetsCancel", a_cancel_that_just_misses_the_end_of_a_round_reaches_a_later_one),
         ("RoundNotTold", a_loop_that_never_waits_is_told_at_the_end_of_its_round),
     ]);
 }

@@ -1,11 +1,9 @@
 //! Scans, under every protocol.
 
 use halfmoon::{App, Ctx, Error, Protocol, Result, Table};
-use halfmoon_roots::command::{Ended, Invoked};
-use halfmoon_wire::payload::Body;
 
+use super::TestEngine;
 use super::suspended::HEIR;
-use super::{TestEngine, keyed};
 
 const TABLES: [(&str, Protocol); 4] = [
     ("r", Protocol::HalfmoonRead),
@@ -74,16 +72,4 @@ fn a_later_attempt_gets_the_page_that_the_first_one_got() {
     let mut engine = TestEngine::with_waits(app().function("f", function));
     engine.result("change", "1", b"first");
     assert_eq!(engine.result("f", "1", b"")[..], b"first"[..]);
-}
-
-#[test]
-fn no_table_is_scanned_before_all_nodes_can_read_a_page() {
-    let mut engine = TestEngine::beside_old_node(app());
-    let answer = engine.invoke(keyed("list", "1", b""));
-    engine.until("two attempts", |engine| engine.counted(|m| &m.attempts_total) > 1);
-    assert!(!engine.entries().iter().any(|entry| matches!(entry.body, Body::Page { .. })));
-
-    engine.world.log.borrow_mut().has_old_node = false;
-    let outcome = engine.answer(answer);
-    assert!(matches!(outcome, Invoked::Ended { ended: Ended::Returned(_), .. }), "{outcome:?}");
 }

@@ -4,12 +4,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use halfmoon::{App, AsyncCtx, Ctx, Function, Result, Table};
-use halfmoon_client::testing::World;
 use halfmoon_registry::Consent;
 use halfmoon_registry::manifest::{Manifest, Version};
 use halfmoon_roots::command::{Command, DeployBinary, Invoke};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::{PATCHES, STORED_PATCHES};
 
 use super::{BINARY, Gate, TestEngine, keyed, returned};
 
@@ -104,8 +102,8 @@ struct Books {
 }
 
 impl Books {
-    fn new(app: App, version: u16) -> Self {
-        let mut engine = TestEngine::deployed_in(World::new(), app, version);
+    fn new(app: App) -> Self {
+        let mut engine = TestEngine::with_waits(app);
         engine.call(new_call("fill", b""));
         Self { engine, model: vec![0; LEN] }
     }
@@ -136,7 +134,7 @@ impl Books {
 
 #[test]
 fn a_small_change_is_neither_stored_nor_fetched_nor_copied() {
-    let mut books = Books::new(app(), STORED_PATCHES);
+    let mut books = Books::new(app());
     (0..3).for_each(|offset| books.change("range", offset, b"warm"));
     let before = books.fetches_and_copies();
     for (index, function) in (1..).zip(CHANGES.repeat(4)) {
@@ -149,11 +147,9 @@ fn a_small_change_is_neither_stored_nor_fetched_nor_copied() {
 }
 
 #[test]
-fn a_book_equals_its_model_whatever_changes_it_in_whichever_release() {
-    for (version, lack_views) in
-        [(STORED_PATCHES, false), (STORED_PATCHES, true), (PATCHES, false), (PATCHES - 1, false)]
-    {
-        let (mut books, mut random) = (Books::new(app(), version), fastrand::Rng::with_seed(1));
+fn a_book_equals_its_model_whatever_changes_it() {
+    for lack_views in [false, true] {
+        let (mut books, mut random) = (Books::new(app()), fastrand::Rng::with_seed(1));
         books.engine.control.lack_views.set(lack_views);
         books.engine.workers.limit_locked_arenas(lack_views.then_some(0));
         for round in 1..=40 {
@@ -165,18 +161,13 @@ fn a_book_equals_its_model_whatever_changes_it_in_whichever_release() {
                 books.check();
             }
         }
-        let expected = match version {
-            STORED_PATCHES => 2..25,
-            PATCHES => 2..8,
-            _ => 41..42,
-        };
-        assert!(expected.contains(&books.stored()), "{} in version {version}", books.stored());
+        assert!((2..25).contains(&books.stored()), "{}", books.stored());
     }
 }
 
 #[test]
 fn a_patch_is_not_applied_to_other_bytes() {
-    let mut books = Books::new(app(), STORED_PATCHES);
+    let mut books = Books::new(app());
     books.change("range", 0, b"first");
     for node in 0..3 {
         books.engine.world.node(node).store.values.values_mut().for_each(|value| value[100] ^= 1);
@@ -198,7 +189,7 @@ fn rivals_that_rewrite_a_book_do_not_store_it_in_vain() {
         };
         ctx.update("t", "book", raise).map(|_| Vec::new())
     });
-    let mut books = Books::new(app, STORED_PATCHES);
+    let mut books = Books::new(app);
     let answers = [(); CALLS].map(|()| books.engine.invoke(new_call("raise", b"")));
     books.engine.until_at_gate(&gate, CALLS);
     gate.open();
@@ -213,7 +204,7 @@ fn rivals_that_rewrite_a_book_do_not_store_it_in_vain() {
 
 #[test]
 fn an_engine_keeps_what_it_writes_once_it_has_read_the_object() {
-    let mut books = Books::new(app(), PATCHES);
+    let mut books = Books::new(app());
     books.check();
     let (fetches, _) = books.fetches_and_copies();
     for _ in 0..3 {
@@ -232,7 +223,7 @@ fn a_json_list_that_grows_at_its_end_is_not_stored_anew() {
         };
         Ok(ctx.update_json("t", "talk", say)?.len().to_string().into_bytes())
     });
-    let mut books = Books::new(app, PATCHES);
+    let mut books = Books::new(app);
     for count in 10_001..10_010 {
         let said = books.engine.call(new_call("say", b""));
         assert_eq!(returned(&said), Some(count.to_string().as_bytes()));
@@ -249,7 +240,7 @@ fn nothing_commits_beside_a_range_that_is_refused() {
             Ok(Vec::new())
         })
     });
-    let mut books = Books::new(app, PATCHES);
+    let mut books = Books::new(app);
     for (offset, why) in
         [(LEN + 1, "has only 300000 bytes"), (16 * MIB, "bytes that a value may have")]
     {
@@ -268,7 +259,7 @@ fn a_view_stays_as_it_is_while_others_change_the_book() {
         at_gate.pass();
         Ok(digest(&view))
     });
-    let mut books = Books::new(app, PATCHES);
+    let mut books = Books::new(app);
     books.change("range", 0, b"before");
 
     let (held, before) = (books.engine.invoke(new_call("hold", b"")), digest(&books.model));
@@ -289,7 +280,7 @@ fn calls_that_hold_values_do_not_wait_for_each_other() {
         at_gate.pass();
         Ok(digest(views[2].as_ref().unwrap()))
     });
-    let mut books = Books::new(app, PATCHES);
+    let mut books = Books::new(app);
     let answers = [(); CALLS].map(|()| books.engine.invoke(new_call("hold", b"")));
     books.engine.until_at_gate(&gate, CALLS);
     gate.open();
@@ -346,7 +337,7 @@ fn every_value_and_draft_begins_at_a_multiple_of_64_bytes() {
         }
         Ok(addresses.iter().map(|address| (address % 64) as u8).collect())
     });
-    let aligned = Books::new(app, PATCHES).engine.call(new_call("align", b""));
+    let aligned = Books::new(app).engine.call(new_call("align", b""));
     assert_eq!(returned(&aligned), Some(&[0; 42][..]));
 }
 

@@ -12,7 +12,7 @@ use halfmoon_roots::command::{
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::{QUESTIONS, SAFE_DEFAULTS};
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -38,9 +38,9 @@ fn order() -> App {
 }
 
 impl TestEngine {
-    /// An engine in a cluster whose nodes all know suspended roots.
+    /// An engine in a cluster with the lane version of the last release.
     pub(super) fn with_waits(app: App) -> Self {
-        Self::with_version(app, QUESTIONS)
+        Self::with_version(app, super::OLDEST)
     }
 
     /// An engine in a cluster in which this lane version is active.

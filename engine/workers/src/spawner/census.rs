@@ -14,7 +14,7 @@ use rustix::process::Pid;
 
 use crate::descendants::{self, Origin, WorkerMarker};
 use crate::pool::WorkerId;
-use crate::process_stat::{self, Stat, State};
+use crate::process_stat::{Stat, State, share_kib, whole_kib};
 
 /// The descendants of all workers, as of the last [`Census::update`].
 pub(super) struct Census {
@@ -127,14 +127,11 @@ impl Census {
         let max_mib = if max_mib == 0 { u64::MAX } else { max_mib };
         let others = self.of(worker).filter(|it| !it.borrows_memory()).map(|it| it.pid);
         let processes: Vec<Pid> = others.chain([pid]).collect();
-        let whole_kib = |pid| process_stat::sum_kib(pid, "status", ["RssAnon", "VmSwap"]);
         let mut mib = processes.iter().filter_map(|pid| whole_kib(*pid)).sum::<u64>() / 1024;
 
         // A forked process shares pages with its parent, and the sum has counted them twice. The exact
         // numbers take much longer to get.
         if mib > max_mib && processes.len() > 1 {
-            let share_kib =
-                |pid| process_stat::sum_kib(pid, "smaps_rollup", ["Pss_Anon", "SwapPss"]);
             let shares =
                 processes.iter().filter_map(|pid| share_kib(*pid).or_else(|| whole_kib(*pid)));
             mib = shares.sum::<u64>() / 1024;

@@ -296,14 +296,6 @@ fn a_worker_is_reported_as_outdated_when_an_opened_file_is_replaced() {
 }
 
 #[test]
-fn a_worker_of_an_older_sdk_is_told_how_much_stack_its_threads_get() {
-    let fixture = Fixture::new();
-    fixture.spawn_script(1, "exit $((RUST_MIN_STACK >> 20))");
-    fixture.started();
-    assert_eq!(fixture.exited(1), "exit status: 8");
-}
-
-#[test]
 fn a_worker_leads_a_process_group_of_its_own() {
     let fixture = Fixture::new();
     fixture.spawn_script(1, "exec sleep 1000");

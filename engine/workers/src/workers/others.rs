@@ -101,13 +101,18 @@ impl Workers {
         &self,
         version: Version,
         function: FunctionName,
-        error: AcquireError,
+        mut error: AcquireError,
     ) -> AcquireError {
-        let failure = match &error {
-            AcquireError::DoesNotStart(why) | AcquireError::Lacks(why) => {
-                let is_of_host = matches!(error, AcquireError::Lacks(_));
-                Failure { function, why: why.clone(), is_of_host }
+        let failure = match &mut error {
+            // Engines of the last release may still run the program.
+            AcquireError::Outdated { function: needed, why } => {
+                *needed = Some(function.clone());
+                Failure { function, why: why.clone(), is_of_host: true }
             }
+            AcquireError::DoesNotStart(why) => {
+                Failure { function, why: why.clone(), is_of_host: false }
+            }
+            AcquireError::Lacks(why) => Failure { function, why: why.clone(), is_of_host: true },
             AcquireError::Refused(_)
             | AcquireError::NoBinary(_)
             | AcquireError::Declined(_)

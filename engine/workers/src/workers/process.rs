@@ -80,6 +80,8 @@ pub(super) struct WorkerProcess {
     pub(super) has_exited: bool,
     /// What its sessions learn, if the kernel has killed the process and they are not to blame.
     pub(super) lost_for_memory: Option<WorkerLost>,
+    /// The SDK that its hello has named, if engines decline that.
+    pub(super) outdated_sdk: Option<String>,
 }
 
 /// An invocation in a worker process.
@@ -185,6 +187,7 @@ impl WorkerProcess {
             is_killed: false,
             has_exited: false,
             lost_for_memory: None,
+            outdated_sdk: None,
         }
     }
 
@@ -212,6 +215,8 @@ impl WorkerProcess {
             self.messages_taken_this_turn += 1;
             if let Request::Hello { sdk, .. } = request {
                 tracing::debug!(pid = self.pid, sdk, "a worker is up");
+                self.outdated_sdk = halfmoon_channel::manifest::is_outdated(sdk)
+                    .then(|| sdk.chars().take(32).collect());
                 continue;
             }
 

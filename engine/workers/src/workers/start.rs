@@ -157,6 +157,16 @@ impl Workers {
         self.remove(id, why);
     }
 
+    /// Kills a worker whose SDK engines decline, before it gets an invocation.
+    pub(super) fn kill_outdated(&self, id: WorkerId, version: Version, sdk: &str) {
+        let why = format!(
+            "its SDK is {sdk}, and this release runs programs from 0.7.0 on: build it again, and deploy it"
+        );
+        let error = AcquireError::Outdated { function: None, why };
+        self.start_errors.borrow_mut().insert(version, error);
+        self.kill(id);
+    }
+
     /// Kills a worker that should have said hello by now.
     pub(super) fn kill_silent(&self, id: WorkerId, within: Duration) {
         let of_process = |it: &WorkerProcess| (it.version, it.slow_hellos, it.label.clone());

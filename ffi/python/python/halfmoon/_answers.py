@@ -2,7 +2,7 @@
 
 A1. Each request has an id of its own. An engine names that id in its answer, with the status and the length.
     An answer that names anything else does not count.
-A2. Engines before 0.7.0 name nothing, and a proxy may drop the id. Then an answer counts only if it has the
+A2. A proxy may drop the id. Then an answer counts only if it has the
     form that all releases give to such a request.
 A3. Such an answer has to be about the right call. The id of a call follows from its function and its key. A
     proxy may rewrite those, so this is asked of a server only once one of its ids has followed.

@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeAlias, TypeVar
 
+import h11
+
 from halfmoon._answers import Answer
 
 T = TypeVar("T")
@@ -35,6 +37,8 @@ KEEPALIVE = {"TCP_KEEPIDLE": 4, "TCP_KEEPALIVE": 4, "TCP_KEEPINTVL": 1, "TCP_KEE
 UNACKNOWLEDGED_MAX_MS = 8000
 # The server's system takes a request of this length even while the server does not read.
 BUFFERED_MAX_BYTES = 32 * 1024
+# The parser expects an answer once it has seen a request. Ours are all answered like this one.
+_ANY_REQUEST = h11.Request(method="GET", target="/", headers=[("host", "")])
 
 
 class Sockets(Protocol):
@@ -94,7 +98,6 @@ class Connection:
         self._process = os.getpid()
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._received = bytearray()
         self._is_between_requests = False
         # When the time for the present step is over.
         self._end = 0.0
@@ -116,29 +119,29 @@ class Connection:
         self._set_option("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MAX_MS if is_short else 0)
         await self._send(request)
 
-        status = 100
-        while 100 <= status < 200:
-            version, status, headers = await self._read_head()
-        stays_open = version == "HTTP/1.1" and "close" not in headers.get("connection", "").lower()
-        if status in (204, 304):
-            body = b""
-        elif "transfer-encoding" in headers:
-            body = await self._read_chunks()
-        elif "content-length" in headers:
-            body = await self._read(int(headers["content-length"]))
-        else:
-            while await self._receive():
-                pass
-            body, stays_open = bytes(self._received), False
+        parser = h11.Connection(h11.CLIENT, HEAD_MAX_BYTES)
+        parser.send(_ANY_REQUEST)
+        parser.send(h11.EndOfMessage())
+        while not isinstance(head := await self._next_event(parser), h11.Response):
+            pass
+        headers = {name.decode(): it.decode(errors="replace") for name, it in reversed(head.headers)}
+        body = bytearray()
+        announced = int(headers.get("content-length", 0))
+        while announced <= BODY_MAX_BYTES and isinstance(piece := await self._next_event(parser), h11.Data):
+            body += piece.data
+            announced = max(announced, len(body))
+        if announced > BODY_MAX_BYTES:
+            raise ValueError(f"the answer is too long: it has {announced} bytes or more")
 
-        self.answered_at, self._is_between_requests = time.monotonic(), stays_open
-        return Answer(status, headers, body)
+        self.answered_at = time.monotonic()
+        self._is_between_requests = parser.their_state is h11.DONE and parser.trailing_data == (b"", False)
+        return Answer(head.status_code, headers, bytes(body))
 
     def is_usable(self) -> bool:
         """Whether the next bytes that arrive will be the answer to this process's next request."""
         if self._process != os.getpid() or not self._is_between_requests:
             return False
-        has_surplus = self._received or self._incoming.pending or (self._tls and self._tls.pending())
+        has_surplus = self._incoming.pending or (self._tls and self._tls.pending())
         return not has_surplus and not has_ended(self._socket.fileno())
 
     def close(self) -> None:
@@ -149,60 +152,30 @@ class Connection:
         with contextlib.suppress(AttributeError, OSError):
             self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
-    async def _read_head(self) -> tuple[str, int, dict[str, str]]:
-        first, *lines = (await self._read_until(b"\r\n\r\n")).decode(errors="replace").split("\r\n")
-        version, _, rest = first.partition(" ")
-        if not version.startswith("HTTP/"):
-            raise ValueError("the answer is not HTTP")
-        headers: dict[str, str] = {}
-        for name, _, value in (line.partition(":") for line in lines):
-            headers.setdefault(name.lower(), value.strip(" \t"))
-        return version, int(rest[:3]), headers
+    async def _next_event(self, parser: h11.Connection) -> object:
+        is_open = True
+        try:
+            while (event := parser.next_event()) is h11.NEED_DATA:
+                piece = await self._receive()
+                is_open = bool(piece)
+                parser.receive_data(piece)
+        except h11.RemoteProtocolError as error:
+            if is_open:
+                raise ValueError(f"the answer is not HTTP: {str(error)[:200]}") from None
+            raise ConnectionError("the connection was closed before the whole answer") from None
+        return event
 
-    async def _read_chunks(self) -> bytes:
-        body = bytearray()
-        while length := int((await self._read_until(b"\r\n")).partition(b";")[0], 16):
-            body += await self._read(length)
-            if await self._read(2) != b"\r\n" or len(body) > BODY_MAX_BYTES:
-                raise ValueError("the answer has a wrong chunk, or is too long")
-        while await self._read_until(b"\r\n"):
-            pass
-        return bytes(body)
-
-    async def _read_until(self, end: bytes) -> bytes:
-        while (length := self._received.find(end)) < 0:
-            if len(self._received) > HEAD_MAX_BYTES:
-                raise ValueError("the answer is not HTTP")
-            await self._receive_more()
-        return (await self._read(length + len(end)))[:length]
-
-    async def _read(self, length: int) -> bytes:
-        if not 0 <= length <= BODY_MAX_BYTES:
-            raise ValueError(f"the answer has a length of {length} bytes")
-        while len(self._received) < length:
-            await self._receive_more()
-        data = bytes(self._received[:length])
-        del self._received[:length]
-        return data
-
-    async def _receive_more(self) -> None:
-        if not await self._receive():
-            raise ConnectionError("the connection was closed before the whole answer")
-
-    async def _receive(self) -> bool:
-        """Returns `False` at the end of the connection."""
-        if len(self._received) > BODY_MAX_BYTES:
-            raise ValueError("the answer is too long")
+    async def _receive(self) -> bytes:
+        """Returns nothing at the end of the connection."""
         if tls := self._tls:
             try:
                 piece = await self._with_tls(lambda: tls.read(PIECE_BYTES))
             except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
-                return False
+                return b""
         else:
             piece = await self._sockets.receive(self._socket, self._left_s())
-        self._received += piece
         self._end += len(piece) / BYTES_PER_S_MIN
-        return bool(piece)
+        return piece
 
     async def _send(self, data: bytes) -> None:
         if self._tls:

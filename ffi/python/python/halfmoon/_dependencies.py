@@ -174,6 +174,18 @@ def metadata_of(name: str, version: str) -> dict[str, str]:
     return {f"{folder}/METADATA": f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"}
 
 
+def libraries_of_sdk() -> dict[str, Files]:
+    """The installed files of each package that the SDK imports."""
+    return {
+        name: {
+            str(file): Path(file.locate())
+            for file in metadata.files(name) or []
+            if file.suffix != ".pyc" and file.name not in OF_INSTALLER
+        }
+        for name in ("blake3", "h11")
+    }
+
+
 def sdk_version() -> str:
     return metadata.version("halfmoon")
 

@@ -77,8 +77,7 @@ class Worker:
             _start("function", lambda: self.serve_thread(channel))
         except RuntimeError:
             # The host refuses the thread. The engine lets the calls for it wait.
-            if not channel.lacks_thread():
-                raise
+            channel.lacks_thread()
 
     async def _run_to_end(self, attempt: Attempt) -> None:
         await attempt.finish(await self.run(attempt))

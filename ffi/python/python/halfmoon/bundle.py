@@ -12,6 +12,7 @@ import io
 import itertools
 import json
 import marshal
+import operator
 import os
 import platform
 import sys
@@ -28,6 +29,7 @@ from halfmoon._dependencies import (
     PackError,
     UvLock,
     build,
+    libraries_of_sdk,
     metadata_of,
     name_of,
     sdk_version,
@@ -118,7 +120,15 @@ def _libraries(dependencies: Dependencies, scratch: Path) -> bytes:
     """A zip of the SDK and the dependencies. Installing, compiling and compressing these takes seconds."""
     folder = Path(__file__).parent
     sdk = {f"halfmoon/{it.name}": it for it in folder.iterdir() if it.suffix in (".py", ".so")}
-    installed = functools.cache(lambda: dependencies.install(scratch) | sdk)
+    of_sdk = libraries_of_sdk()
+
+    @functools.cache
+    def installed() -> Files:
+        files = dependencies.install(scratch)
+        # The application may have chosen other versions.
+        for name, own in of_sdk.items():
+            files |= {} if f"{name}/__init__.py" in files else own
+        return files | sdk
 
     def make() -> bytes:
         own = _metadata("lib", "halfmoon", sdk_version())
@@ -127,7 +137,7 @@ def _libraries(dependencies: Dependencies, scratch: Path) -> bytes:
     pins = dependencies.pins()
     variables = [f"{name}={it}" for name, it in sorted(os.environ.items()) if name.startswith(OF_INSTALLERS)]
     settings = [sys.version, sys.prefix, platform.platform(), *variables, *(pins or [])]
-    files = sorted((installed() if pins is None else sdk).items())
+    files = sorted((installed() if pins is None else functools.reduce(operator.or_, of_sdk.values(), sdk)).items())
     contents = (f"{name} {path.stat().st_mode} ".encode() + path.read_bytes() for name, path in files)
     return kept(itertools.chain(settings, contents), make)
 

@@ -74,7 +74,6 @@ impl Ops {
             return Err(self.link.refusals.note(Error::Refused { code, text }));
         }
 
-        self.need_new_engine("the key of a spawn")?;
         let id = self.link.send(&Operation::KeyNextSpawn { key: &key }).await?;
         self.link.forget(id);
         Ok(())
@@ -186,7 +185,6 @@ impl Ops {
         function: &str,
         input: &[u8],
     ) -> Result<u128> {
-        self.check_engine_knows("delayed starts")?;
         self.spawn(CallKind::SpawnAt(time_ns(time)), function, input).await
     }
 
@@ -215,11 +213,6 @@ impl Ctx {
     /// Begins to call a function, and does not wait for its end. So several functions can run at once.
     pub fn begin_call(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<Pending> {
         ready(self.ops.begin_call(function, input.as_ref()))
-    }
-
-    /// The older name of [`Ctx::begin_call`].
-    pub fn call_async(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<Pending> {
-        self.begin_call(function, input)
     }
 
     /// Waits for the result of a call. From then on, this function sees what the callee wrote.

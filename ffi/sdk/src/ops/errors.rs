@@ -150,16 +150,14 @@ impl Ops {
         let cause = self.cause_of(outcome);
         let asked = async {
             self.link.settle().await?;
-            if let Some(cause) = cause.filter(|_| self.link.end_reason().is_none())
-                && self.link.knows_causes()
-            {
+            if let Some(cause) = cause.filter(|_| self.link.end_reason().is_none()) {
                 self.link.ask_to_go_on(&Operation::Failing(cause)).await?;
             }
             let may_ask = match self.link.end_reason() {
                 Some(reason) => reason == EndReason::Cancelled,
                 None => !self.is_in_effect,
             };
-            if !may_ask || !self.link.knows_step_limits() {
+            if !may_ask {
                 return Ok(Answer::Done);
             }
             let undos = u32::try_from(self.undos.len()).unwrap_or(u32::MAX);
@@ -206,7 +204,6 @@ impl Ops {
     async fn begin_next_round(&mut self, input: Vec<u8>) -> Error {
         let asked = async {
             let input = self.join_rest(Ok(input)).await?;
-            self.need_new_engine("rounds")?;
             let payload = self.link.payload(&input).await?;
             let id =
                 self.link.send_payload(payload, |input| Operation::NextRound { input }).await?;
@@ -222,7 +219,7 @@ impl Ops {
     /// Calls the functions of `undo`, the last one first. One that fails does not keep the others from being
     /// called.
     async fn undo_all(&mut self) -> Result<()> {
-        if !self.undos.is_empty() && self.link.knows_step_limits() {
+        if !self.undos.is_empty() {
             self.link.request(&Operation::Shield).await?;
         }
         self.next_limits = Limits::new();
@@ -248,7 +245,7 @@ impl Ops {
         self.list_as_failed(undo, &error.to_string(), ErrorKind::Plain).await
     }
 
-    /// Has a call listed as failed. An older engine cannot do that, but makes the same step.
+    /// Has a call listed as failed.
     pub(super) async fn list_as_failed(
         &mut self,
         Call { function, input }: &Call,
@@ -259,9 +256,6 @@ impl Ops {
         let error = &kind.mark(error.as_bytes()[..len].to_vec())[..];
 
         let listed = async {
-            if !self.link.knows_step_limits() {
-                return self.fence().await;
-            }
             let payload = self.link.payload(input).await?;
             let operation = |input| Operation::NotUndone { function, input, error };
             let id = self.link.send_payload(payload, operation).await?;

@@ -69,7 +69,6 @@ impl Ops {
             return Err(self.link.refusals.note(Error::Refused { code: Refusal::TooLong, text }));
         }
 
-        self.need_new_engine("limits of a side effect")?;
         let id = self.link.send(&Operation::LimitNext(limits)).await?;
         self.link.forget(id);
         Ok(())

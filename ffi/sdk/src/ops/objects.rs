@@ -23,7 +23,6 @@ impl Ops {
         table: &str,
         keys: &[impl AsRef<[u8]>],
     ) -> Result<Vec<Option<Value>>> {
-        self.check_engine_knows("reads of many objects")?;
         let keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
         if let Some(len) = keys.iter().map(|key| key.len()).find(|len| *len > KEY_MAX_BYTES) {
             let too_long = TooLong { what: "the key", len, limit: KEY_MAX_BYTES };
@@ -107,9 +106,6 @@ impl Ops {
         offset: usize,
         bytes: &[u8],
     ) -> Result<u64> {
-        if !self.link.knows_ranges() {
-            return Err(self.end_for_old_engine("writes of ranges"));
-        }
         let (payload, offset) = (self.link.payload(bytes).await?, offset as u64);
         self.link
             .send_payload(payload, |bytes| Operation::WriteAt { table, key, offset, bytes })

@@ -120,14 +120,14 @@ impl Ops {
             return Err(self.link.refusals.note(too_long));
         }
         self.send_limits().await?;
-        if let Some(digest) = digest.filter(|_| self.link.knows_releases()) {
+        if let Some(digest) = digest {
             let id = self.link.send(&Operation::AboutNext { digest }).await?;
             self.link.forget(id);
         }
         self.is_in_effect = true;
         let begin = match name.as_deref() {
-            Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
-            Some(_) | None => Operation::SideEffectBegin,
+            Some(name) => Operation::NamedEffectBegin { name },
+            None => Operation::SideEffectBegin,
         };
         self.link.send(&begin).await
     }

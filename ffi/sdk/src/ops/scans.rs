@@ -17,7 +17,6 @@ impl Ops {
         prefix: &[u8],
         after: Option<&[u8]>,
     ) -> Result<Page> {
-        self.check_engine_knows("scans")?;
         if let Some(len) = after.map(<[u8]>::len).filter(|len| *len > KEY_MAX_BYTES) {
             let too_long = TooLong { what: "the key", len, limit: KEY_MAX_BYTES };
             return Err(self.link.refusals.note(too_long));

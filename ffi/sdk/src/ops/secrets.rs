@@ -52,7 +52,6 @@ impl Ops {
         // Every attempt gets this error, so it may be the function's result.
         names::check(name).map_err(|error| Error::app(format!("a secret: {error}")))?;
 
-        self.check_engine_knows("secrets").map_err(|error| self.end_if_refused(error))?;
         self.link.send(&Operation::Secret { name }).await
     }
 

@@ -119,7 +119,7 @@ impl Ops {
     ) -> Result<Vec<u8>> {
         let is_over =
             self.link.check().is_err() || returned.as_ref().is_err_and(Error::is_of_attempt);
-        if is_over || !self.link.knows_causes() || broken!(CalleeKeepsRefusal) {
+        if is_over || broken!(CalleeKeepsRefusal) {
             return returned;
         }
         if !matches!(self.link.request(&Operation::IsInTransaction).await?, Answer::Done) {

@@ -122,9 +122,7 @@ impl Ops {
         conditions: &[Until<'_>],
         deadline: Option<SystemTime>,
     ) -> Result<Option<Changed>> {
-        self.check_engine_knows("functions that wait")?;
-        let after = self.last_after.filter(|_| self.link.knows_lengths());
-        let request = encode_request(conditions, deadline, after)
+        let request = encode_request(conditions, deadline, self.last_after)
             .map_err(|error| self.link.refusals.note(error))?;
         loop {
             let Some(index) = self.ask_wait(&request).await? else { return Ok(None) };
@@ -166,8 +164,7 @@ impl Ops {
         let why = format!("{why}; `halfmoon table put` can correct it");
         let notice =
             Operation::FailNextWait { why: &why.as_bytes()[..why.len().min(KEY_MAX_BYTES)] };
-        if !self.link.knows_releases() || !matches!(self.link.request(&notice).await?, Answer::Done)
-        {
+        if !matches!(self.link.request(&notice).await?, Answer::Done) {
             return Ok(None);
         }
         match self.wait(&[Until::changed(table, key, Some(wrong))], None).await? {

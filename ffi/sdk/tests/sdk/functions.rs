@@ -367,15 +367,6 @@ fn what_a_function_returns_after_the_end_of_its_attempt_is_ignored() {
 }
 
 #[test]
-fn call_async_does_the_same_as_begin_call() {
-    let app = app_with(|ctx, _| {
-        let pending = ctx.call_async("echo", "x")?;
-        Ok(ctx.join(pending)?.to_vec())
-    });
-    assert_eq!(harness(&app).unwrap().invoke("f", b"").unwrap(), returned(b"x"));
-}
-
-#[test]
 fn a_function_need_not_join_its_calls() {
     let app = app_with(|ctx, _| {
         let forgotten = ctx.begin_call("echo", "x")?;
@@ -537,10 +528,8 @@ fn methods(handle: &str, folder: &Path) -> BTreeSet<String> {
 fn the_async_handles_have_the_same_methods_as_the_blocking_ones() {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for handle in ["Ctx", "Txn"] {
-        let mut blocking = methods(handle, &sources);
+        let blocking = methods(handle, &sources);
         assert!(blocking.contains("read") && blocking.contains("read_json"), "{blocking:?}");
-        // This is an older name of `begin_call`.
-        blocking.remove("call_async");
         assert_eq!(methods(&format!("Async{handle}"), &sources), blocking);
     }
 }

@@ -17,7 +17,6 @@ struct Outcome {
 /// evicted begins a new incarnation.
 fn run(tells: impl Fn(u32, u64) -> Fitness) -> Outcome {
     let (mut leases, mut outcome) = (Leases::new(2 * CHECK_EVERY_NS, 0), Outcome::default());
-    leases.allow_several_heirs();
     for (second, number) in (0..60).flat_map(|second| (0..3).map(move |number| (second, number))) {
         let lives = outcome.evictions.iter().filter(|(_, evicted, _)| *evicted == number).count();
         let (engine, incarnation) = (NodeId(number), Incarnation(lives as u64 + 1));

@@ -31,17 +31,8 @@ struct Links {
     between_sequencers: u32,
 }
 
-/// The nodes of an earlier release, with a bit for each. An old member cannot be asked. An old sequencer
-/// sends members no heartbeats, never gives way, and takes over without asking.
-#[derive(Clone, Copy, Default, Debug)]
-struct Old {
-    sequencers: u32,
-    members: u32,
-}
-
 #[derive(Clone)]
 struct Cluster {
-    old: Old,
     now_ns: u64,
     epoch: Epoch,
     active: usize,
@@ -115,10 +106,9 @@ impl Links {
 }
 
 impl Cluster {
-    fn new(size: Size, old: Old) -> Self {
+    fn new(size: Size) -> Self {
         let epoch = Epoch(1);
         Self {
-            old,
             now_ns: 0,
             epoch,
             active: 0,
@@ -133,12 +123,11 @@ impl Cluster {
     fn tick(&mut self, links: Links) -> Vec<usize> {
         self.now_ns += TICK_NS;
         self.probes.note_probe();
-        let is_old = has_bit(self.old.sequencers, self.active);
-        let sends_heartbeats = is_old || !self.probes.must_give_way();
+        let sends_heartbeats = !self.probes.must_give_way();
 
         for (member, contact) in self.members.iter_mut().enumerate() {
             contact.silence_ns += TICK_NS;
-            let is_news = contact.epoch < self.epoch || (sends_heartbeats && !is_old);
+            let is_news = contact.epoch < self.epoch || sends_heartbeats;
             if links.reaches(self.active, member) && is_news {
                 *contact = Contact { epoch: self.epoch, silence_ns: 0 };
             }
@@ -167,9 +156,6 @@ impl Cluster {
         if standby.silence_ns < TIMEOUT_NS {
             return false;
         }
-        if has_bit(self.old.sequencers, index) {
-            return links.has_quorum(index);
-        }
 
         let suspect = Suspect { epoch: self.epoch, timeout_ns: TIMEOUT_NS };
         assert!(standby.inquiry.take_question(self.now_ns, suspect));
@@ -179,14 +165,8 @@ impl Cluster {
             }
         }
 
-        // A lane stays up for a long time after its link has broken. Only an old member's lane is down at
-        // once.
-        let connection = |member| match has_bit(self.old.members, member) {
-            false => Connection::Askable,
-            true if links.is_answered(index, member) => Connection::TooOld,
-            true => Connection::None,
-        };
-        let members = (0..self.members.len()).map(|member| (node(member), connection(member)));
+        // A lane stays up for a long time after its link has broken.
+        let members = (0..self.members.len()).map(|member| (node(member), true));
         standby.inquiry.finding(self.now_ns, suspect, members) == Finding::Lost
     }
 
@@ -223,7 +203,7 @@ fn in_every_graph_there_is_one_takeover_if_it_helps_and_otherwise_none() {
 
     for links in directed.chain(undirected) {
         let helps = !links.has_quorum(0) && links.some_has_quorum();
-        Cluster::new(links.size, Old::default()).explore(links, 2 * SETTLE_TICKS, &mut |end| {
+        Cluster::new(links.size).explore(links, 2 * SETTLE_TICKS, &mut |end| {
             assert_eq!(end.takeovers, u32::from(helps), "{links:?}");
             assert_eq!(links.has_quorum(end.active), links.some_has_quorum(), "{links:?}");
         });
@@ -235,7 +215,7 @@ fn in_every_graph_there_is_one_takeover_if_it_helps_and_otherwise_none() {
 fn after_every_change_of_the_graph_at_most_two_takeovers_lead_to_a_sequencer_that_works() {
     for size in [Size { sequencers: 3, members: 1 }, Size { sequencers: 2, members: 3 }] {
         for before in size.graphs() {
-            Cluster::new(size, Old::default()).explore(before, SETTLE_TICKS, &mut |changed| {
+            Cluster::new(size).explore(before, SETTLE_TICKS, &mut |changed| {
                 for after in size.graphs() {
                     let changed = Cluster { takeovers: 0, ..changed.clone() };
                     changed.explore(after, 2 * SETTLE_TICKS, &mut |end| {
@@ -250,36 +230,10 @@ fn after_every_change_of_the_graph_at_most_two_takeovers_lead_to_a_sequencer_tha
 }
 
 #[test]
-fn with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes() {
-    let size = Size { sequencers: 2, members: 3 };
-    for (sequencers, members) in (0..4).flat_map(|old| (0..8).map(move |members| (old, members))) {
-        let old = Old { sequencers, members };
-        for links in size.graphs() {
-            // An old sequencer does not give way, so it is deposed only if the standby misses it.
-            let is_missed = !has_bit(old.sequencers, 0) || !links.connects(0, 1);
-            let must_take_over = is_missed && !links.has_quorum(0) && links.has_quorum(1);
-
-            // New members that hear a new sequencer protect it, unless the other members are a quorum.
-            let protects = |member: &usize| !has_bit(members, *member) && links.reaches(0, *member);
-            let is_protected = sequencers == 0 && (0..3).filter(protects).count() >= 2;
-            let must_stay = links.has_quorum(0) && (links.connects(0, 1) || is_protected);
-
-            Cluster::new(size, old).explore(links, 2 * SETTLE_TICKS, &mut |end| {
-                assert!(
-                    !must_take_over || (end.takeovers, end.active) == (1, 1),
-                    "{old:?} {links:?}"
-                );
-                assert!(!must_stay || end.takeovers == 0, "{old:?} {links:?}");
-            });
-        }
-    }
-}
-
-#[test]
 fn what_a_member_has_said_long_ago_does_not_count() {
     let suspect = Suspect { epoch: Epoch(1), timeout_ns: TIMEOUT_NS };
     let lost = Contact { epoch: Epoch(1), silence_ns: TIMEOUT_NS };
-    let members = || (0..3).map(|member| (node(member), Connection::Askable));
+    let members = || (0..3).map(|member| (node(member), true));
 
     let mut inquiry = Inquiry::new();
     inquiry.note_answer(0, node(0), lost);
@@ -312,6 +266,5 @@ fn each_planted_bug_is_found() {
         ("OneMemberDeposes", every_graph),
         ("NeverGivesWay", every_graph),
         ("OldAnswerCounts", what_a_member_has_said_long_ago_does_not_count),
-        ("OldMemberObjects", with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes),
     ]);
 }

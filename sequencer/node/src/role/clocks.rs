@@ -7,10 +7,8 @@ use halfmoon_order::retention::KeepSettings;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::health::{Health, Probe, ProbeAnswer};
 use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
-use halfmoon_wire::version::CLOCKS;
 use halfmoon_wire::{Message, NodeId, Role as WireRole};
 
-use super::heartbeats::PROBE_TOKEN;
 use super::{Core, HeldEpoch, Phase};
 
 /// What the sequencer that holds an epoch knows of clocks and settings.
@@ -99,12 +97,8 @@ impl Core {
     pub(super) fn probe(&mut self, now: Now, lane: LaneId) {
         let Some((held, peer)) = self.stage.held().zip(self.peers.find_mut(lane)) else { return };
         let (epoch, log_time_ns) = (held.epoch, held.clocks.log.time_ns(now.mono_ns));
-        if peer.version >= CLOCKS {
-            let probe = Probe { epoch, asked_ns: now.mono_ns, log_time_ns };
-            peer.outbox.push(&Message::Health(Health::Probe(probe)));
-        } else if peer.role == WireRole::Storage {
-            peer.outbox.push(&Message::Confirm { epoch, token: PROBE_TOKEN });
-        }
+        let probe = Probe { epoch, asked_ns: now.mono_ns, log_time_ns };
+        peer.outbox.push(&Message::Health(Health::Probe(probe)));
     }
 
     /// Probes all peers with this role.
@@ -121,17 +115,6 @@ impl Core {
     pub(super) fn note_probe_answer(&mut self, lane: LaneId, answer: &ProbeAnswer) {
         if let Some(held) = self.stage.held_mut().filter(|held| held.epoch == answer.epoch) {
             held.clocks.answers.push((lane, answer.clone()));
-        }
-    }
-
-    /// Notes that a member has answered which may be too old to tell its clock. It then counts as if it had
-    /// the clock of this sequencer. Otherwise, no epoch could open during an upgrade.
-    pub(super) fn note_old_member(&mut self, now: Now, lane: LaneId) {
-        if let Some(peer) = self.peers.find(lane).filter(|peer| peer.version < CLOCKS)
-            && let Some(HeldEpoch { clocks, .. }) = self.stage.held_mut()
-        {
-            clocks.log.note_reading(peer.node, Reading::of_own(now), None);
-            clocks.log.adjust(now);
         }
     }
 

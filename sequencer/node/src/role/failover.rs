@@ -1,11 +1,9 @@
 //! What the role does as a standby, during a takeover, and for the standbys that watch it.
 
 use halfmoon_order::Recovery;
-use halfmoon_order::takeover::Connection;
 use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::health::Health;
 use halfmoon_wire::limits::HISTORY_MAX;
-use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{Message, Role as WireRole, SeqNum};
 
 use super::clocks::Clocks;
@@ -145,9 +143,6 @@ impl Core {
         }
 
         self.version = version;
-        if let Some(open) = self.stage.open_mut() {
-            open.use_version(version);
-        }
 
         // A node with an older version may have connected after the versions of all nodes were compared. Its
         // lane is closed.
@@ -242,13 +237,10 @@ impl Core {
 
     /// Asks the members whether they have lost the active sequencer, too. Takes over if they have.
     fn inquire(&mut self, now: Now) {
-        let connection = |lane: Option<LaneId>| match lane.and_then(|lane| self.peers.find(lane)) {
-            None => Connection::None,
-            Some(peer) if peer.version < CONTACTS => Connection::TooOld,
-            Some(_) => Connection::Askable,
-        };
+        let is_connected =
+            |lane: Option<LaneId>| lane.and_then(|lane| self.peers.find(lane)).is_some();
         let members: Vec<_> =
-            self.storage_lanes.all().map(|(node, lane)| (node, connection(lane))).collect();
+            self.storage_lanes.all().map(|(node, lane)| (node, is_connected(lane))).collect();
 
         let Stage::Standby(standby) = &mut self.stage else { return };
         if let Some(why) = standby.reason_to_take_over(now.mono_ns, &members) {
@@ -260,11 +252,9 @@ impl Core {
         }
     }
 
-    /// Asks a storage node how long it has not heard the active sequencer, if it knows the question.
+    /// Asks a storage node how long it has not heard the active sequencer.
     pub(super) fn ask_for_contact(&mut self, lane: LaneId) {
-        if let Some(peer) = self.peers.find_mut(lane).filter(|peer| peer.version >= CONTACTS) {
-            peer.outbox.push(&Message::AskContact);
-        }
+        self.peers.tell(lane, &Message::AskContact);
     }
 
     pub(super) fn note_view(&mut self, now: Now, view: ClusterView) {

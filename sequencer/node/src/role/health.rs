@@ -4,7 +4,6 @@
 
 use halfmoon_order::desertion::{Condition, Desertion, Petition};
 use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness, Health, Standing};
-use halfmoon_wire::version::{CLOCKS, TROUBLES};
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
 use super::messages::Sender;
@@ -59,7 +58,6 @@ impl Core {
         };
 
         let Sender { lane, node, incarnation } = sender;
-        let has_clocks = self.peers.find(lane).is_some_and(|peer| peer.version >= CLOCKS);
         let mut standing = Standing {
             epoch: held.epoch,
             tail: None,
@@ -68,7 +66,7 @@ impl Core {
             awaited: Vec::new(),
             is_slow: self.health.stalls.is_slow(),
             must_stand_aside: false,
-            problems: if has_clocks { held.clocks.problems.clone() } else { Vec::new() },
+            problems: held.clocks.problems.clone(),
         };
 
         match &mut held.phase {
@@ -106,9 +104,7 @@ impl Core {
     fn tell_members(&mut self, health: Health) {
         let message = Message::Health(health);
         for lane in self.storage_lanes.all().filter_map(|(_, lane)| lane) {
-            if let Some(peer) = self.peers.find_mut(lane).filter(|peer| peer.version >= TROUBLES) {
-                peer.outbox.push(&message);
-            }
+            self.peers.tell(lane, &message);
         }
     }
 }

@@ -3,7 +3,6 @@
 //! ([`halfmoon_order::takeover`]).
 
 use halfmoon_order::takeover::{MESSAGES_PER_TIMEOUT, Probes};
-use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{Message, NodeId, Role as WireRole, SeqNum};
 
 use super::{Core, HeldEpoch, Phase};
@@ -12,10 +11,6 @@ use crate::host::Now;
 /// The shortest and the longest time between two heartbeats to a standby, in ns. It gets twice as many as a
 /// storage node, far more than keep it from taking over.
 const HEARTBEAT_NS: (u64, u64) = (20_000_000, 50_000_000);
-
-/// A [`Message::Confirm`] with this token is a probe that storage nodes of every release answer. Requests for
-/// the tail have higher tokens.
-pub(super) const PROBE_TOKEN: u64 = 0;
 
 /// The heartbeats and probes of one epoch.
 #[derive(Debug)]
@@ -113,10 +108,8 @@ impl Core {
         for index in 0..self.peers.lanes().len() {
             let lane = self.peers.lanes()[index];
             let Some(peer) = self.peers.find_mut(lane) else { continue };
-            if peer.role == WireRole::Storage && is_probe_due {
-                if peer.version >= CONTACTS && !heartbeats.gives_way {
-                    peer.outbox.push(&heartbeat);
-                }
+            if peer.role == WireRole::Storage && is_probe_due && !heartbeats.gives_way {
+                peer.outbox.push(&heartbeat);
             } else if peer.role == WireRole::Sequencer && are_standbys_due && !heartbeats.gives_way
             {
                 peer.outbox.push(&heartbeat);

@@ -90,15 +90,12 @@ impl Core {
     }
 
     fn engine_health(&mut self, now: Now, sender: Sender, health: Health) -> Result<(), Violation> {
-        if let Health::Fitness(fitness) = health {
-            self.note_fitness(now, sender, fitness);
-        } else if let Health::EngineCheck(check) = health {
-            self.note_fitness(now, sender, check.fitness);
-            if let Some(peer) = self.peers.find_mut(sender.lane) {
-                peer.note_report(check.clock_ahead_ns, check.settings);
-            }
-        } else {
+        let Health::EngineCheck(check) = health else {
             return Err(Violation::NotAllowed { role: WireRole::Engine });
+        };
+        self.note_fitness(now, sender, check.fitness);
+        if let Some(peer) = self.peers.find_mut(sender.lane) {
+            peer.note_report(check.clock_ahead_ns, check.settings);
         }
         Ok(())
     }
@@ -146,7 +143,6 @@ impl Core {
         if let (Message::Confirmed { epoch, .. }, Some(held)) = (message, self.stage.held_mut()) {
             held.heartbeats.note_answer(node);
             self.note_confirmed(node, *epoch);
-            self.note_old_member(now, lane);
         }
 
         match (message, &mut self.stage) {

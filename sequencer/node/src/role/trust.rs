@@ -7,7 +7,6 @@ use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, SeqNum, broken};
 
 use super::Core;
-use super::heartbeats::PROBE_TOKEN;
 use crate::host::{Now, Request};
 
 /// The disk marks of storage nodes ([`halfmoon_meta::marks`]).
@@ -78,6 +77,9 @@ impl Core {
     }
 }
 
+/// The token of the [`Message::Confirm`] before a seal. Requests for the tail have higher tokens.
+const SEAL_TOKEN: u64 = 0;
+
 /// A metadata store that has gone back gives an epoch out a second time. Any two quorums have a member in
 /// common. So an epoch is new if a quorum had not promised it before this sequencer asked.
 impl Core {
@@ -86,7 +88,7 @@ impl Core {
     pub(super) fn seal(&mut self, lane: LaneId) {
         if self.stage.takeover().is_some() {
             let epoch = self.epoch_before();
-            self.peers.tell(lane, &Message::Confirm { epoch, token: PROBE_TOKEN });
+            self.peers.tell(lane, &Message::Confirm { epoch, token: SEAL_TOKEN });
         }
         self.peers.tell(lane, &Message::Seal { epoch: self.stage.epoch() });
     }

@@ -2,9 +2,9 @@
 //!
 //! A silent sequencer may still be alive. It is safe to take over from it, but that costs an epoch, and a log
 //! can only have a limited number of epochs until it is trimmed. Sequencers would take over from each other
-//! for ever if a takeover needs longer than the timeout. The same holds if they do not reach each other, and
-//! the storage nodes are too old to be asked. So a sequencer that takes over again and again because of
-//! silence waits longer each time. It forgets all of that once it has heard the active sequencer for a while.
+//! for ever if a takeover needs longer than the timeout. So a sequencer that takes over again and again
+//! because of silence waits longer each time. It forgets all of that once it has heard the active sequencer
+//! for a while.
 
 /// The suspicion timeout stays the same for this many takeovers, because machines really do hang now and
 /// then.

@@ -1,7 +1,7 @@
 //! What a standby does while it misses the active sequencer: it asks the members whether they have lost it,
 //! too. [`halfmoon_order::takeover`] has the rules.
 
-use halfmoon_order::takeover::{Connection, Contact, Finding, Inquiry, Suspect};
+use halfmoon_order::takeover::{Contact, Finding, Inquiry, Suspect};
 use halfmoon_wire::NodeId;
 
 use super::Standby;
@@ -54,17 +54,18 @@ impl Standby {
         }
     }
 
-    /// Returns why this standby must take over now, if it must. `members` lists all members.
+    /// Returns why this standby must take over now, if it must. `members` lists all members, and whether
+    /// each is connected.
     pub(crate) fn reason_to_take_over(
         &mut self,
         now_ns: u64,
-        members: &[(NodeId, Connection)],
+        members: &[(NodeId, bool)],
     ) -> Option<&'static str> {
         let (suspect, other) = (self.as_suspect(), self.active().filter(|node| *node != self.own));
         let suspicion = self.suspicion.as_mut()?;
         let Some(active) = other else {
             // No other sequencer holds the last epoch, so there is nobody to ask about.
-            let connected = members.iter().filter(|(_, lane)| *lane != Connection::None).count();
+            let connected = members.iter().filter(|(_, is_connected)| *is_connected).count();
             return (connected > members.len() / 2).then_some(suspicion.why);
         };
 

@@ -7,8 +7,7 @@ use std::time::{Duration, Instant};
 use halfmoon_reactor::{Options as ReactorOptions, Reactor, SharedReactor};
 use halfmoon_sequencer::{ActiveSequencer, ClusterView, Now, Request, Role};
 use halfmoon_tcp::Tcp;
-use halfmoon_wire::version::CONTACTS;
-use halfmoon_wire::{Epoch, NodeId, Role as WireRole, SeqNum, Versions};
+use halfmoon_wire::{Epoch, NodeId, Role as WireRole, SeqNum};
 
 use crate::peers::*;
 
@@ -70,18 +69,8 @@ impl Cluster {
     }
 
     pub fn with_window(window_bytes: usize) -> Self {
-        Self::with(window_bytes, Versions::OURS)
-    }
-
-    /// A cluster whose storage nodes are of a release that knows no heartbeats.
-    pub fn with_old_storage() -> Self {
-        Self::with(WINDOW_BYTES, Versions::up_to(CONTACTS - 1))
-    }
-
-    fn with(window_bytes: usize, storage_versions: Versions) -> Self {
         let reactor = Reactor::shared(ReactorOptions::default()).unwrap();
-        let storage =
-            STORAGE.map(|node| Storage::with_versions(storage_versions, &reactor, node)).into();
+        let storage = STORAGE.map(|node| Storage::new(&reactor, node)).into();
         let (mut role, address) = start_standby(&reactor, FIRST, window_bytes);
         role.begin_epoch(new_epoch(1));
         let store = Store {

@@ -403,16 +403,15 @@ fn a_standby_does_not_take_over_while_a_quorum_of_storage_hears_the_active_seque
 
 #[test]
 fn a_sequencer_without_a_quorum_gives_way_to_one_that_has_it() {
-    for mut cluster in [Cluster::new(), Cluster::with_old_storage()] {
-        cluster.add_standby(SECOND);
-        // The standby needs the one storage node that still hears the active sequencer.
-        cluster.storage[1].deaf_to = Some(FIRST);
-        cluster.storage[2].is_hanging = true;
-        cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
+    let mut cluster = Cluster::new();
+    cluster.add_standby(SECOND);
+    // The standby needs the one storage node that still hears the active sequencer.
+    cluster.storage[1].deaf_to = Some(FIRST);
+    cluster.storage[2].is_hanging = true;
+    cluster.wait_while_time_passes(|cluster| cluster.role(SECOND).status().is_open);
 
-        cluster.pass_seconds(3);
-        assert_eq!(cluster.store.epoch_requests, [EpochRequest { node: SECOND, after: 1 }]);
-    }
+    cluster.pass_seconds(3);
+    assert_eq!(cluster.store.epoch_requests, [EpochRequest { node: SECOND, after: 1 }]);
 }
 
 #[test]
@@ -429,32 +428,6 @@ fn a_sequencer_that_has_given_way_goes_on_if_no_other_has_a_quorum() {
     cluster.storage[1].deaf_to = None;
     cluster.pass_seconds(1);
     assert_eq!(cluster.store.epoch_requests, []);
-}
-
-#[test]
-fn with_old_storage_nodes_a_broken_link_causes_ever_fewer_takeovers_and_is_soon_forgotten() {
-    let mut cluster = Cluster::with_old_storage();
-    let _silent = start_behind_broken_link(&mut cluster);
-    cluster.pass_seconds(40);
-    let epochs = cluster.store.epoch;
-    assert!((10..30).contains(&epochs), "the first 40 s have {epochs} epochs");
-
-    cluster.pass_seconds(20);
-    let more = cluster.store.epoch - epochs;
-    assert!(more < 4, "the next 20 s have {more} epochs");
-
-    // The link works again. The standby dials anew when it learns of the next epoch.
-    let addresses =
-        cluster.processes.iter().map(|(node, process)| (*node, process.address.clone()));
-    cluster.store.addresses = addresses.collect();
-    let (active, epoch) = (cluster.store.active, cluster.store.epoch + 1);
-    cluster.store.epoch = epoch;
-    cluster.role(active).begin_epoch(new_epoch(epoch));
-    cluster.pass_seconds(9);
-
-    cluster.pause(active);
-    cluster.pass_time(2 * SUSPECT_MS);
-    assert_eq!(cluster.store.epoch, epoch + 1);
 }
 
 #[test]

@@ -18,7 +18,6 @@ use halfmoon_reactor::{Options as ReactorOptions, Reactor, SharedReactor};
 use halfmoon_sequencer::{Now, ReadProgress, Request, Role, RoleError};
 use halfmoon_tcp::Tcp;
 use halfmoon_wire::limits::HISTORY_MAX;
-use halfmoon_wire::version::TIMERS;
 use halfmoon_wire::{
     Condition, Epoch, Evict, Hello, Incarnation, LocalId, Message, NewRecord, NodeId, Open, Origin,
     RecordKind, RecordRef, Refusal, Role as WireRole, SeqNum, Tag, Versions,
@@ -402,15 +401,10 @@ fn a_request_for_the_tail_is_answered_once_two_storage_nodes_confirm_the_epoch()
 }
 
 #[test]
-fn the_tail_comes_with_the_time_once_all_nodes_know_seeds() {
+fn the_tail_comes_with_the_time() {
     let mut world = World::new();
     world.wait_until_open();
     world.connect_engine(ENGINE, 1);
-    world.engine(ENGINE).send(&Message::AskTail { token: 4 });
-    world.wait_until(|world| world.engine(ENGINE).tails().len() == 1);
-    assert_eq!(world.engine(ENGINE).told_time_ns(), None);
-
-    world.role.use_version(halfmoon_wire::version::SEEDS);
     assert_eq!(time_after_step(&mut world, 3, 60_000 * MS), Some(1 + 60_000 * MS));
 }
 
@@ -429,23 +423,19 @@ fn time_after_step(world: &mut World, members: usize, ahead_ns: u64) -> Option<u
 fn the_time_follows_two_members_and_not_the_sequencer_with_one() {
     let mut world = World::new();
     world.wait_until_open();
-    world.role.use_version(Versions::OURS.newest());
     world.connect_engine(ENGINE, 1);
     assert_eq!(time_after_step(&mut world, 1, 60_000 * MS), Some(1));
     assert_eq!(time_after_step(&mut world, 2, 90_000 * MS), Some(1 + 90_000 * MS));
 }
 
 #[test]
-fn engines_hear_of_a_doubt_once_all_nodes_know_timers() {
+fn engines_hear_of_a_doubt() {
     let mut world = World::new();
     world.wait_until_open();
     world.connect_engine(ENGINE, 1);
     world.storage[2].clock_ahead_ns = 900_000 * MS;
-    for (version, ahead_ms, doubt_ms) in [(TIMERS - 1, 300_000, 0), (TIMERS, 600_000, 900_000)] {
-        world.role.use_version(version);
-        assert_eq!(time_after_step(&mut world, 1, ahead_ms * MS), Some(1));
-        assert_eq!(world.engine(ENGINE).told_doubt_ns(), Some(doubt_ms * MS));
-    }
+    assert_eq!(time_after_step(&mut world, 1, 600_000 * MS), Some(1));
+    assert_eq!(world.engine(ENGINE).told_doubt_ns(), Some(900_000 * MS));
 }
 
 #[test]

@@ -7,7 +7,6 @@ use halfmoon_sequencer::{NewEpoch, Options, PLACES_MAX_DEFAULT, Role, SAFE_POINT
 use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId};
 use halfmoon_wire::health::{Health, Probe, ProbeAnswer};
-use halfmoon_wire::version::{CLOCKS, CONTACTS};
 use halfmoon_wire::{
     Append, Condition, Epoch, EpochStart, Hello, Incarnation, LocalId, Message, NodeId, RecordKind,
     RecordRef, Records, Refusal, Role as WireRole, SafePoint, SeqNum, Tag, Versions, agreement,
@@ -28,7 +27,7 @@ pub const WINDOW_BYTES: usize = 1 << 28;
 pub const MS: u64 = 1_000_000;
 
 /// The active version of the cluster.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = Versions::OURS.oldest();
 
 /// A storage node sends at most this many records to a standby or a recovery at once.
 pub const RECORDS_PER_READ: usize = 3;
@@ -100,13 +99,8 @@ struct Late {
 
 impl Storage {
     pub fn new(reactor: &SharedReactor, node: NodeId) -> Self {
-        Self::with_versions(Versions::OURS, reactor, node)
-    }
-
-    /// Starts a node that speaks these versions.
-    pub fn with_versions(versions: Versions, reactor: &SharedReactor, node: NodeId) -> Self {
         let hello = hello(WireRole::Storage, node, 1).to_bytes();
-        let options = EndpointOptions { versions, ..EndpointOptions::new(hello) };
+        let options = EndpointOptions::new(hello);
         let mut endpoint = Endpoint::new(Tcp::new(reactor.clone()), options);
         let address = endpoint.listen("127.0.0.1:0").unwrap();
         Self {
@@ -214,11 +208,6 @@ impl Storage {
         {
             self.heard = Some(Heard { lane, at_ns: self.now_ns });
         }
-
-        let is_new = matches!(message, Message::Heartbeat { .. } | Message::AskContact);
-        let is_probe = matches!(message, Message::Health(Health::Probe(_)));
-        assert!(!is_probe || !(1..CLOCKS).contains(&self.endpoint.version(lane)));
-        assert!(!is_new || !(1..CONTACTS).contains(&self.endpoint.version(lane)), "{message:?}");
 
         let is_read = matches!(message, Message::ReadLog { .. });
         let due_ns = self.now_ns + if is_read { self.read_ms * MS } else { 0 };

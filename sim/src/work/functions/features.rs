@@ -6,7 +6,6 @@ use std::rc::Rc;
 use halfmoon_roots::carry_out;
 use halfmoon_roots::command::{Command, Ended, Filter, Invoke, Invoked, Retry, State, Wait};
 use halfmoon_roots::webhooks::Found;
-use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{FunctionName, InstanceId, NodeId, tag};
 use tokio::sync::oneshot;
 
@@ -49,7 +48,7 @@ pub(super) const fn is_everywhere(feature: Feature) -> bool {
 impl Client {
     /// Uses a feature in one round at least. `engine` is the id of the client's engine.
     pub(super) async fn use_feature(mut self, feature: Feature, engine: NodeId) {
-        self.wait_until(|work| work.is_deployed.get() && work.have_all(LINEAGES)).await;
+        self.wait_until(|work| work.is_deployed.get()).await;
         if feature == Feature::SecondStore {
             self.deploy_one(programs::with_second_store()).await;
         } else if feature == Feature::Queues {

@@ -23,13 +23,12 @@ const SAGA_CANCELLED_CHANCE: u64 = 60_000;
 
 const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 
-/// Draws a root that is likely to be suspended. Founders, sagas and loops come only once all engines have
-/// lineages.
-pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program, Task) {
+/// Draws a root that is likely to be suspended.
+pub(super) fn draw_patient(random: &mut Random) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
     // A table that is switched, or an external one.
     let table = [0, 0, 1, 1, FIRST_STORED, FIRST_STORED, FIRST_STORED + 1][usize::from(below(7))];
-    match below(if has_lineages { 34 } else { 17 }) {
+    match below(34) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })

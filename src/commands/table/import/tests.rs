@@ -30,7 +30,6 @@ fn csv_gives_the_same_objects_however_a_spreadsheet_saves_it() {
         plain.replace('\n', "\r").replace(',', ";").into(),
         format!("sep=;\n{}", plain.replace(',', ";").replace('\n', ";\n")).into(),
         utf16(&format!("\u{feff}{}", plain.replace(',', "\t"))),
-        utf16(plain),
         plain.replace(",\"", ", \"").replace("\",", "\" ,").into(),
         ",id,name,n\n0,007,\"Zoë \"\"Z\"\"\",1.50\n\"1\",b,,TRUE\n".into(),
     ];
@@ -39,6 +38,16 @@ fn csv_gives_the_same_objects_however_a_spreadsheet_saves_it() {
         [r#"007={"id":"007","name":"Zoë \"Z\"","n":1.50}"#, r#"b={"id":"b","name":"","n":true}"#];
     for file in files {
         assert_eq!(read(&file, &by_id()).unwrap(), expected, "{}", file.escape_ascii());
+    }
+
+    let gzip = b"\x1f\x8b\x08\x00\n".to_vec();
+    for (file, words) in [
+        (utf16(plain), "utf-16le"),
+        (gzip, "unpack"),
+        (b"id,name,n\na,x,1\n\x1a".to_vec(), "Ctrl-Z"),
+    ] {
+        let error = format!("{:?}", read(&file, &by_id()).unwrap_err());
+        assert!(error.contains(words), "{error}");
     }
 
     let (value, encoding) = (Some("v".to_owned()), Some("windows-1252".to_owned()));
@@ -140,7 +149,7 @@ fn only_the_last_row_of_a_key_is_written_and_only_if_the_table_lacks_it() {
         fates,
         [Fate::Overruled, Fate::New, Fate::Repeated, Fate::Differs, Fate::Stored, Fate::New]
     );
-    assert_eq!(summary(&plan, true), r#"{"kept":1,"objects":3,"replaced_rows":2}"#);
+    assert_eq!(summary(&plan, 0, true), r#"{"kept":1,"objects":3,"replaced_rows":2}"#);
     assert!(plan.fate(1, &object("b2")).is_err() && plan.fate(0, &object("b1")).is_err());
 }
 

@@ -2,8 +2,8 @@
 
 use std::io::{BufRead as _, BufReader, Cursor, Read};
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
+use anyhow::{Context as _, anyhow, ensure};
+use encoding_rs::Encoding;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use halfmoon_api::objects::BATCH_MAX_BYTES;
 use halfmoon_cluster::output::with_causes;
@@ -14,8 +14,6 @@ use crate::commands::table::objects::one_line;
 pub(super) const ROW_MAX_BYTES: usize = BATCH_MAX_BYTES;
 /// The bytes that are read at once.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// The byte with which old programs end a file.
-const END_OF_FILE: u8 = 0x1a;
 
 /// A text whose lines end with LF, CRLF or CR.
 pub(super) struct Text<'a> {
@@ -29,23 +27,7 @@ pub(super) struct Text<'a> {
 
 impl<'a> Text<'a> {
     /// `label` names the encoding. A byte order mark goes before it.
-    pub(super) fn open(mut input: impl Read + 'a, label: Option<&str>) -> anyhow::Result<Self> {
-        let mut head = Vec::new();
-        input.by_ref().take(4).read_to_end(&mut head)?;
-        let guessed = match head[..] {
-            [0x1f, 0x8b, ..] => {
-                bail!("the file is compressed with gzip; import the output of zcat as -")
-            }
-            [b'P', b'K', 3, 4] | [0xd0, 0xcf, 0x11, 0xe0] => {
-                bail!("the file is a workbook or an archive; save it as CSV")
-            }
-            [0xff, 0xfe, 0, 0] | [0, 0, ..] | [_, 0, 0, 0] => {
-                bail!("the file is UTF-32, or is no text; save it as UTF-8")
-            }
-            [_, 0, ..] => Some(UTF_16LE),
-            [0, ..] => Some(UTF_16BE),
-            _ => None,
-        };
+    pub(super) fn open(input: impl Read + 'a, label: Option<&str>) -> anyhow::Result<Self> {
         let named = label.map(|label| {
             Encoding::for_label_no_replacement(label.as_bytes())
                 .with_context(|| format!("there is no encoding {label}"))
@@ -53,11 +35,11 @@ impl<'a> Text<'a> {
 
         // UTF-8 is passed on as it is, so that wrong bytes are found, and not replaced.
         let mut decoded = DecodeReaderBytesBuilder::new()
-            .encoding(named.transpose()?.or(guessed).filter(|it| *it != encoding_rs::UTF_8))
+            .encoding(named.transpose()?.filter(|it| *it != encoding_rs::UTF_8))
             .bom_override(true)
             .utf8_passthru(true)
             .strip_bom(true)
-            .build(Cursor::new(head).chain(input));
+            .build(input);
 
         // The format and the delimiter are found in the first bytes. So these have to come in one piece.
         let mut first = Vec::new();
@@ -83,7 +65,7 @@ impl<'a> Text<'a> {
 
     /// Goes to the beginning of the next row. Returns its first byte that is no space, or `None` at the end.
     pub(super) fn skip_blank_lines(&mut self) -> anyhow::Result<Option<u8>> {
-        while matches!(self.peek()?, [b'\r' | b'\n', ..] | [END_OF_FILE]) {
+        while matches!(self.peek()?, [b'\r' | b'\n', ..]) {
             self.consume(1);
         }
         self.row_line = self.line;
@@ -122,10 +104,17 @@ impl<'a> Text<'a> {
     }
 }
 
+/// Refuses what no text has. UTF-16 without a byte order mark would pass for UTF-8, but for its zeros.
 pub(super) fn utf8(bytes: &[u8]) -> anyhow::Result<&str> {
-    str::from_utf8(bytes).map_err(|_| {
-        anyhow!("the text is not UTF-8; name its encoding, such as with --encoding windows-1252")
-    })
+    let text = str::from_utf8(bytes).ok().filter(|text| !text.contains('\0')).context(
+        "the text is not UTF-8; name its encoding, such as with --encoding windows-1252 or utf-16le. Save a \
+         workbook as CSV, and unpack a compressed file",
+    )?;
+    ensure!(
+        !text.contains('\x1a'),
+        "it has a Ctrl-Z, with which old programs end a file; remove that"
+    );
+    Ok(text)
 }
 
 /// Says what is wrong with one line of JSON. The parser would call it line 1.

@@ -247,5 +247,4 @@ fn the_reason_why_views_have_no_cut_names_the_node() {
     assert_eq!(reasons([(1, 5, 9), (2, 5, 9)]), "1 is still in epoch 1, and others are in epoch 2");
     let behind = "2 has the log only up to position 7, but the state needs it up to 8";
     assert_eq!(reasons([(1, 8, 9), (1, 5, 7)]), behind);
-    assert!(reasons([(1, 5, 9), (1, u64::MAX, 9)]).starts_with("2 runs release 0.2.0"));
 }

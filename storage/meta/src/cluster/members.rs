@@ -21,7 +21,6 @@
 #[cfg(test)]
 mod model;
 
-use halfmoon_wire::version::RESIZING;
 use halfmoon_wire::{Epoch, NodeId, broken};
 use serde::{Deserialize, Serialize};
 
@@ -300,9 +299,6 @@ impl ClusterInfo {
         let kept = self.members.nodes.iter().filter(|id| nodes.contains(id)).count();
         if from.abs_diff(to) != 1 || kept != from.min(to) {
             return Err(ClusterError::SizeChanged { from, to });
-        }
-        if self.lane_version < RESIZING {
-            return Err(ClusterError::SizeNeedsUpgrade);
         }
 
         // A member that is removed need not end its copy.

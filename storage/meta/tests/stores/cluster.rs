@@ -296,12 +296,8 @@ fn a_quorum_of_the_members_that_a_recovery_still_asks_must_stay() {
 }
 
 #[test]
-fn members_are_added_one_at_a_time_and_only_after_an_upgrade() {
+fn members_are_added_one_at_a_time() {
     let (_directory, store) = store_with_cluster();
-    let refused = cluster::add_member(&store, NODE_14);
-    assert!(matches!(refused, Err(ClusterError::SizeNeedsUpgrade)), "{refused:?}");
-
-    cluster::raise_version(&store, Epoch(0), Versions::OURS.newest()).unwrap();
     for members in [&[NODE_11, NODE_14][..], &[NODE_11, NODE_12, NODE_13, NODE_14, NODE_15]] {
         let refused = cluster::propose_members(&store, members);
         assert!(matches!(refused, Err(ClusterError::SizeChanged { from: 3, .. })), "{refused:?}");
@@ -491,7 +487,7 @@ fn the_nodes_that_have_served_are_listed_in_ascending_order() {
 fn only_the_last_sequencer_can_raise_the_active_version_which_never_falls() {
     let (_directory, store) = store_with_cluster();
     let (oldest, newest) = (Versions::OURS.oldest(), Versions::OURS.newest());
-    assert_eq!(cluster::read(&store).unwrap().lane_version, oldest);
+    assert!(cluster::read(&store).unwrap().awaits_first_version());
 
     cluster::next_epoch(&store, NODE_14).unwrap();
     let last = cluster::next_epoch(&store, NODE_14).unwrap().epoch();
@@ -519,8 +515,9 @@ fn a_new_cluster_begins_with_the_newest_version_unless_a_node_is_held() {
     };
 
     assert_eq!(first_version(&[], false), newest);
-    assert_eq!(first_version(&[newest - 2, newest - 1], false), newest - 2);
-    assert_eq!(first_version(&[], true), oldest, "this cluster is upgraded");
+    assert_eq!(first_version(&[oldest, newest], false), oldest);
+    assert_eq!(first_version(&[oldest - 1], false), oldest, "an older release has left this hold");
+    assert!(first_version(&[], true) < oldest, "this cluster is not new");
 }
 
 #[test]

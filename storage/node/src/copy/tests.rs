@@ -42,8 +42,7 @@ struct TestSource {
     partly_sent: Option<(Vec<u8>, Vec<u8>)>,
     /// The log is folded up to here.
     folded: u64,
-    /// The version of its lanes.
-    version: u16,
+    can_confirm: bool,
     sent_bytes: usize,
 }
 
@@ -193,7 +192,7 @@ impl Fixture {
         self.lane_count += 1;
         let lane = LaneId::from_raw(self.lane_count);
         self.copy.dialled(node, Some(lane), self.now);
-        assert!(self.copy.lane_up(lane, &hello(node), self.sources[&node].version, self.now));
+        assert!(self.copy.lane_up(lane, &hello(node), self.sources[&node].can_confirm, self.now));
 
         let source = self.sources.get_mut(&node).unwrap();
         source.lane = Some(lane);
@@ -218,7 +217,7 @@ impl Fixture {
         let mut sources = self.sources.values_mut();
         let source = sources.find(|source| source.lane == Some(lane)).unwrap();
         let (after, offset) = (after.to_vec(), offset as usize);
-        assert!(known.is_none() || source.version >= REPAIRS);
+        assert!(known.is_none() || source.can_confirm);
         source.request = Some(PageRequest { lane, token, after, offset, known });
     }
 
@@ -330,11 +329,11 @@ proptest! {
         values in prop::collection::vec((1u32..3, 0u8..12), 0..10),
         events in prop::collection::vec(any_event(), 0..120),
         common in prop::collection::vec((0u8..12, 30u64..90), 0..20),
-        versions in [REPAIRS - 1..=REPAIRS, REPAIRS - 1..=REPAIRS],
+        confirms in any::<[bool; 2]>(),
     ) {
         let mut fixture = Fixture::new(&[1, 2]);
-        for (source, version) in fixture.sources.values_mut().zip(versions) {
-            source.version = version;
+        for (source, can_confirm) in fixture.sources.values_mut().zip(confirms) {
+            source.can_confirm = can_confirm;
             common.iter().for_each(|(key, cursor)| source.put_cell(*key, *cursor));
         }
         for (node, key, cursor) in cells {
@@ -499,7 +498,7 @@ fn a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it() {
 fn a_further_source_sends_only_the_pages_in_which_it_differs() {
     let mut fixture = Fixture::new(&[1, 2, 3, 4]);
     for source in fixture.sources.values_mut() {
-        source.version = REPAIRS;
+        source.can_confirm = true;
         (0..100).for_each(|key| source.put_cell(2 * key, 1));
     }
     // Source 3 has a newer cell, one between the others, and one after them.
@@ -534,7 +533,7 @@ fn a_peer_that_is_not_the_dialled_node_is_refused_as_a_source() {
 
     let lane = LaneId::from_raw(1);
     copy.dialled(NodeId(1), Some(lane), now);
-    assert!(!copy.lane_up(lane, &hello(NodeId(2)), REPAIRS, now));
+    assert!(!copy.lane_up(lane, &hello(NodeId(2)), true, now));
     assert_eq!(copy.next_step(now), Some(CopyStep::LookUp(NodeId(2))));
     assert_eq!(copy.next_step(now), Some(CopyStep::Close(lane)));
 }

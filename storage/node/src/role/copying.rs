@@ -155,7 +155,7 @@ impl Copying {
     }
 
     pub(super) fn note_source(&mut self, status: &NodeStatus) {
-        self.source_bytes = self.source_bytes.max(status.store.map_or(0, |store| store.bytes));
+        self.source_bytes = self.source_bytes.max(status.store.bytes);
     }
 
     /// About how many bytes are still to be copied.

@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use halfmoon_log::{LogState, StreamError, StreamOutcome, WelcomeInfo};
 use halfmoon_transport::{Event, LaneId, RegionId};
 use halfmoon_wire::health::Health;
-use halfmoon_wire::version::{REPAIRS, TROUBLES};
 use halfmoon_wire::{
     Epoch, Hello, Message, NodeId, NodeStatus, Role as PeerRole, SeqNum, StateRequest, StoreStatus,
     StoreTroubles,
@@ -21,7 +20,7 @@ use crate::state::PeerRequest;
 impl<D: Disk> Core<D> {
     pub(super) fn handle(&mut self, event: Event<'_>) {
         match event {
-            Event::Up { lane, hello, version, .. } => self.lane_up(lane, hello, version),
+            Event::Up { lane, hello, .. } => self.lane_up(lane, hello),
             Event::Message { lane, bytes } => match Message::parse(bytes) {
                 Ok(message) => self.handle_message(lane, message),
                 Err(error) => self.lanes.close(lane, &error),
@@ -61,7 +60,7 @@ impl<D: Disk> Core<D> {
     }
 
     /// Accepts a new lane, unless the peer is not the expected one.
-    fn lane_up(&mut self, lane: LaneId, hello: &[u8], version: u16) {
+    fn lane_up(&mut self, lane: LaneId, hello: &[u8]) {
         let hello = match Hello::parse(hello) {
             Ok(hello) if hello.cluster == self.config.cluster => hello,
             Ok(hello) => {
@@ -95,15 +94,15 @@ impl<D: Disk> Core<D> {
         }
 
         if let Some(copy) = self.copying.under_way()
-            && !copy.lane_up(lane, &hello, version, self.now)
+            && !copy.lane_up(lane, &hello, true, self.now)
         {
             tracing::warn!(%lane, found = %hello.node, "the peer is not the dialled node");
             return self.closing.push(lane);
         }
 
-        self.refill.lane_up(lane, &hello, version, self.now);
+        self.refill.lane_up(lane, &hello, self.now);
         let is_engine = hello.role == PeerRole::Engine;
-        self.lanes.add(lane, hello, version);
+        self.lanes.add(lane, hello);
         if is_engine && (self.store_lag.is_behind() || self.troubles != StoreTroubles::default()) {
             self.tell_engines_of_store();
         }
@@ -190,7 +189,7 @@ impl<D: Disk> Core<D> {
 
     /// Notes how far the log is committed, and how far all members have folded it.
     fn handle_progress(&mut self, lane: LaneId, epoch: Epoch, committed: SeqNum, folded: SeqNum) {
-        // A sequencer of an earlier release sends no heartbeats, but its commits show that it works.
+        // Commits show that the sequencer works, as its heartbeats do.
         self.contact.hear(lane, epoch);
         self.replica.note_committed(epoch, committed);
         if self.replica.epoch() == Some(epoch) {
@@ -267,13 +266,12 @@ impl<D: Disk> Core<D> {
     }
 
     pub(super) fn send_status(&mut self, lane: LaneId) {
-        let version = self.lanes.get(lane).map_or(0, |lane| lane.version);
-        let store = (version >= REPAIRS).then(|| StoreStatus {
+        let store = StoreStatus {
             bytes: self.state.size().bytes,
             is_behind: self.store_lag.is_behind(),
             bytes_to_copy: self.copying.bytes_left(),
-            troubles: if version >= TROUBLES { self.troubles } else { StoreTroubles::default() },
-        });
+            troubles: self.troubles,
+        };
 
         let (epoch, durable) = self.replica.watermark().unwrap_or_default();
         let log = self.replica.log().accepted();

@@ -5,8 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use halfmoon_wire::version::REPAIRS;
-
 use super::Core;
 use crate::disk::Disk;
 use crate::limits::{STORE_LAG_MAX, STORE_WATCH_EVERY};
@@ -69,7 +67,7 @@ impl<D: Disk> Core<D> {
 
     /// Tells the engines the status of the state store. They show it in the status of the cluster.
     pub(super) fn tell_engines_of_store(&mut self) {
-        for lane in self.lanes.of_engines(REPAIRS) {
+        for lane in self.lanes.of_engines() {
             self.send_status(lane);
         }
     }

@@ -65,8 +65,6 @@ pub(super) enum ValueForm {
     Value,
     /// The base of an object, for a reader with this cursor.
     Base { cursor: SeqNum },
-    /// The stored value that a base names. `seq` is the position of the base.
-    ValueOfBase { seq: SeqNum },
     /// The result of a root.
     Result,
 }
@@ -140,9 +138,6 @@ fn absent_reply(form: ValueForm) -> StateReply<'static> {
         ValueForm::Cell => StateReply::Cell(None),
         ValueForm::WriteRank => StateReply::Rank(None),
         ValueForm::Value | ValueForm::Base { .. } | ValueForm::Result => StateReply::Value(None),
-        ValueForm::ValueOfBase { .. } => {
-            StateReply::Failed("the value of the base is on other nodes")
-        }
     }
 }
 
@@ -179,7 +174,6 @@ fn parse(form: ValueForm, stored: &[u8]) -> Option<Parsed> {
             let base = Base::parse(stored).ok()?;
             Parsed { head: Head::Position(base.seq), value_at: Some(Base::HEAD_BYTES) }
         }
-        ValueForm::ValueOfBase { seq } => Parsed { head: Head::Position(seq), value_at: Some(0) },
     })
 }
 

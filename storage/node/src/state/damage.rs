@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use halfmoon_fold::Key;
 use halfmoon_wire::StateReply;
-use halfmoon_wire::version::TROUBLES;
 
 use crate::lanes::Lanes;
 use crate::state::{Hole, Pair, State};
@@ -47,9 +46,7 @@ impl<F: Clone> State<F> {
         let Some(read) = self.database_reads.remove(&id) else {
             return self.own_value.finish(id, None);
         };
-        let knows_holes =
-            lanes.get(read.pending.id.lane).is_some_and(|lane| lane.version >= TROUBLES);
-        let reply = match hole.filter(|_| knows_holes) {
+        let reply = match hole {
             Some(hole) => hole.reply(read.folded),
             None => StateReply::Failed("it does not read back here"),
         };

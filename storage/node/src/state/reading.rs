@@ -12,10 +12,9 @@
 
 use std::sync::Arc;
 
-use halfmoon_fold::{Base, BaseValue, expiry_ns, key};
+use halfmoon_fold::{Base, BaseValue, expiry_ns};
 use halfmoon_wire::patch::Patched;
 use halfmoon_wire::payload::Stored;
-use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{SeqNum, StateReply, broken};
 
 use crate::lanes::Lanes;
@@ -105,10 +104,9 @@ impl<F: Clone> State<F> {
         self.read(pending, lanes);
     }
 
-    /// Answers a read with the value that was found. If that is a base which names a large value, the large
-    /// value is read first for an engine of an earlier release.
+    /// Answers a read with the value that was found.
     fn answer_value(&mut self, pending: &Pending, stored: Option<Arc<[u8]>>, lanes: &mut Lanes) {
-        let Wanted::Value { form, key, landing } = &pending.wanted else { return };
+        let Wanted::Value { form, landing, .. } = &pending.wanted else { return };
         let ValueForm::Base { cursor } = *form else {
             // An expired result stays in the store for a while (F3 in `halfmoon-fold`).
             let has_expired = |stored: &[u8]| {
@@ -135,16 +133,8 @@ impl<F: Clone> State<F> {
                 let stored = Stored::Patched(Box::new(Patched { id, basis, patch: patch.into() }));
                 pending.answer(StateReply::StoredBase(seq, stored), lanes);
             }
-            Ok(Base { seq, value: BaseValue::Large(id) })
-                if lanes.get(pending.id.lane).is_some_and(|lane| lane.version >= PATCHES) =>
-            {
-                pending.answer(StateReply::StoredBase(seq, Stored::Large(id)), lanes);
-            }
             Ok(Base { seq, value: BaseValue::Large(id) }) => {
-                let form = ValueForm::ValueOfBase { seq };
-                let key = key::value_of_base(key, id);
-                let wanted = Wanted::Value { form, key, landing: *landing };
-                self.read(Pending { id: pending.id, wanted }, lanes);
+                pending.answer(StateReply::StoredBase(seq, Stored::Large(id)), lanes);
             }
             Ok(Base { value: BaseValue::Inline(_), .. }) | Err(_) => {
                 pending.answer_value(*form, Some(stored), *landing, lanes);

@@ -435,7 +435,7 @@ fn a_page_waits_until_the_database_has_all_that_was_accepted_before_the_promise(
 fn a_page_says_how_far_the_log_was_folded_before_it_was_read() {
     let mut fixture = Fixture::new();
     let (role, node, incarnation) = (Role::Storage, NodeId(2), Incarnation(1));
-    fixture.lanes.add(request_id().lane, Hello { cluster: 1, role, node, incarnation }, 0);
+    fixture.lanes.add(request_id().lane, Hello { cluster: 1, role, node, incarnation });
     fixture.state.note_promise(Epoch(2), true);
     fixture.request(2, SCAN);
 

@@ -598,7 +598,7 @@ fn a_node_whose_fold_does_not_end_is_not_ready_and_tells_the_engines() {
     node.disk.control.borrow_mut().holds_completions = true;
 
     let is_behind = |message: &Message<'_>| match message {
-        Message::Status(status) => status.store.map(|store| store.is_behind),
+        Message::Status(status) => Some(status.store.is_behind),
         _ => None,
     };
     node.clock_ahead += STORE_LAG_MAX;

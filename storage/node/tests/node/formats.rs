@@ -162,18 +162,21 @@ fn the_log_of_the_first_release_is_folded_and_trimmed_whole() {
 }
 
 #[test]
-fn a_directory_packs_its_results_only_once_the_cluster_cannot_go_back() {
+fn a_directory_of_format_4_gets_the_next_one() {
     let dir = tempfile::tempdir().unwrap();
-    let config = RoleConfig { packs_results: false, ..config(dir.path(), 1) };
-    for (epoch, format, next_version) in [(1, 4, 9), (2, 4, 10), (3, 5, 10)] {
+    let config = config(dir.path(), 1);
+    let path = config.data_dir.join("identity");
+    let run = |epoch| {
         let mut node = Node::try_open(config.clone(), dir.path()).unwrap();
         let mut sequencer = Sequencer::open(epoch, &mut node);
         sequencer.stream(1);
         sequencer.wait_until_durable(&mut node);
-        let identity = std::fs::read_to_string(config.data_dir.join("identity")).unwrap();
-        assert!(identity.starts_with(&format!("halfmoon storage {format}\n")), "{identity}");
+    };
+    run(1);
+    let identity = std::fs::read_to_string(&path).unwrap();
+    assert!(identity.starts_with("halfmoon storage 5\n"), "{identity}");
 
-        let meta = halfmoon_meta::FileStore::open(dir.path().join("meta")).unwrap();
-        halfmoon_meta::cluster::raise_version(&meta, Epoch(0), next_version).unwrap();
-    }
+    std::fs::write(&path, identity.replace("storage 5", "storage 4")).unwrap();
+    run(2);
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), identity);
 }

@@ -271,7 +271,7 @@ fn a_node_without_room_for_a_segment_says_so_and_does_not_end() {
     std::os::unix::fs::symlink("/dev/full", new).unwrap();
     let lacks_room = |bytes: &Vec<u8>| {
         let Ok(Message::Status(status)) = Message::parse(bytes) else { return false };
-        status.store.is_some_and(|store| store.troubles.shortage == Shortage::Dire)
+        status.store.troubles.shortage == Shortage::Dire
     };
     // Send one message in each turn, because all of them together do not fit into the lane.
     let mut next = 10;

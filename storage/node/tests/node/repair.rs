@@ -214,7 +214,7 @@ fn await_troubles(nodes: &mut [&mut Node], is_awaited: fn(StoreTroubles) -> bool
     let mut peer = engine(nodes[0]);
     peer.send(&Message::AskStatus);
     peer.expect(nodes, |message| match message {
-        Message::Status(status) => status.store.filter(|store| is_awaited(store.troubles)),
+        Message::Status(status) => Some(status.store).filter(|store| is_awaited(store.troubles)),
         _ => None,
     });
 }

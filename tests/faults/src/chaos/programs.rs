@@ -14,7 +14,6 @@ mod outside;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::process::Command;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -51,42 +50,6 @@ pub(super) fn skipped(built: &Built) -> Option<String> {
     built.bundle.is_none().then(|| why.to_owned())
 }
 
-/// The release with which the nodes begin.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Release {
-    /// 0.2.0 knows no waits, secrets and imports. It gives wrong answers if a key is used again.
-    WithoutWaits,
-    /// 0.3.0 mixes deployments in one call, repeats effects of callees after a restore, and may refuse an
-    /// event because of a forged one. So there are no releases of shops and no backups before the upgrade has
-    /// ended, and no forgers.
-    WithWaits,
-    /// 0.4.0 has other rules for children than for callees. So no release turns one into the other.
-    WithQueues,
-    /// The program under test, or a release that needs no such care.
-    Current,
-}
-
-impl Release {
-    fn of(program: &Path) -> anyhow::Result<Self> {
-        let output = Command::new(program).arg("--version").output();
-        let output = output.with_context(|| format!("cannot run {}", program.display()))?;
-        Ok(match String::from_utf8_lossy(&output.stdout).split_whitespace().nth(1) {
-            Some("0.2.0") => Self::WithoutWaits,
-            Some("0.3.0") => Self::WithWaits,
-            Some("0.4.0") => Self::WithQueues,
-            Some(_) | None => Self::Current,
-        })
-    }
-
-    fn knows_waits(self) -> bool {
-        self != Self::WithoutWaits
-    }
-
-    fn knows_queues(self) -> bool {
-        matches!(self, Self::WithQueues | Self::Current)
-    }
-}
-
 /// A client, as far as other threads know it.
 struct Account {
     namespace: &'static str,
@@ -97,10 +60,9 @@ struct Account {
 /// The clients and the operator.
 pub(super) struct Programs {
     seed: u64,
-    begins_with: Release,
     /// Whether all engines have the program under test from the start.
     is_all_current: bool,
-    /// `None`: the machine has no PostgreSQL, or the nodes have no secrets.
+    /// `None`: the machine has no PostgreSQL.
     outside: Option<Outside>,
     /// The flags that the engines need for the world outside, also in a restored cluster.
     outside_flags: Vec<String>,
@@ -124,14 +86,12 @@ impl Programs {
         built: &Built,
         data: &Path,
     ) -> anyhow::Result<Self> {
-        let begins_with =
-            options.upgrade_from.as_deref().map_or(Ok(Release::Current), Release::of)?;
         let (mut outside, mut outside_flags) = (None, Vec::new());
-        if begins_with.knows_waits() && outside::has_postgres() {
+        if outside::has_postgres() {
             let (orders, bundle) =
                 (built.functions.with_file_name("orders"), built.bundle.as_deref());
             let lasting = Duration::from_secs(options.seconds);
-            outside = Some(Outside::start(&orders, bundle, lasting, begins_with)?);
+            outside = Some(Outside::start(&orders, bundle, lasting)?);
             outside_flags = outside::settings(data, bundle.is_some())?;
         }
 
@@ -147,7 +107,6 @@ impl Programs {
         }
         Ok(Self {
             seed,
-            begins_with,
             is_all_current: options.upgrade_from.is_none(),
             outside,
             outside_flags,
@@ -167,8 +126,8 @@ impl Programs {
     }
 
     /// Whether the programs of a namespace wait. Those of the other one are as if there were no waits.
-    fn has_waits(&self, namespace: &str) -> bool {
-        self.begins_with.knows_waits() && namespace == NAMESPACES[0]
+    fn has_waits(namespace: &str) -> bool {
+        namespace == NAMESPACES[0]
     }
 
     fn count(&self, what: &'static str) {
@@ -205,15 +164,11 @@ impl Workload for Programs {
     fn run(&self, stage: &Stage) {
         std::thread::scope(|scope| {
             scope.spawn(|| Operator::new(self, stage).change_things());
-            if self.begins_with != Release::WithWaits {
-                scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
-            }
+            scope.spawn(|| stage.note(Operator::new(self, stage).make_backups()));
             if let Some(outside) = &self.outside {
                 scope.spawn(|| outside.run(self, stage));
             }
-            if self.begins_with.knows_waits() {
-                scope.spawn(|| stage.note(self.imports.run(self, stage)));
-            }
+            scope.spawn(|| stage.note(self.imports.run(self, stage)));
             self.all_clients(stage, 0, |client| client.run());
         });
     }
@@ -248,9 +203,7 @@ impl Workload for Programs {
             stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;
-        if self.begins_with == Release::Current {
-            stage.note(driver.supervise(|| greed::check(self, stage)));
-        }
+        stage.note(driver.supervise(|| greed::check(self, stage)));
 
         if let Some(outside) = &self.outside {
             stage.note(outside.judge(self, stage, driver));

@@ -23,6 +23,9 @@ const ALICE: &str = "alice";
 /// The hosts of the cluster that is made from a backup.
 const RESTORED: [u8; 3] = [6, 7, 8];
 
+/// What lets an upgrade stop all nodes.
+const FULL_STOP: [&str; 2] = ["-e", "upgrade_full_stop=true"];
+
 /// The commands of `docs/operating/install.md` that install a storage node without Ansible. The files that
 /// they need are in `/srv`.
 const INSTALL_SCRIPT: &str = "set -e
@@ -84,12 +87,13 @@ pub(super) fn run_all(
     if let Some(incompatible) = &arguments.incompatible {
         steps.take("upgrade.yml to a release that needs a full stop", || {
             playbooks.use_package(incompatible)?;
-            playbooks.must_play("upgrade.yml", &[])?;
+            check_upgrade_is_refused(playbooks, machines)?;
+            playbooks.must_play("upgrade.yml", &FULL_STOP)?;
             operator.short_demo()
         })?;
         steps.take("upgrade.yml back to the first release", || {
             playbooks.use_package(&arguments.package)?;
-            playbooks.must_play("upgrade.yml", &[])?;
+            playbooks.must_play("upgrade.yml", &FULL_STOP)?;
             operator.short_demo()
         })?;
     }
@@ -169,4 +173,14 @@ fn install_by_hand(
 pub(super) fn processes(machines: &Machines) -> anyhow::Result<Vec<String>> {
     let show = "systemctl show --property=MainPID 'halfmoon@*' etcd";
     HOSTS.iter().map(|number| machines.run_on(*number, show)).collect()
+}
+
+/// Checks that `upgrade.yml` restarts no node without [`FULL_STOP`], and names it.
+fn check_upgrade_is_refused(playbooks: &Playbooks, machines: &Machines) -> anyhow::Result<()> {
+    let before = processes(machines)?;
+    let refused = playbooks.play("upgrade.yml", &[])?;
+    let names_way = !refused.is_ok && refused.output.contains(FULL_STOP[1]);
+    anyhow::ensure!(names_way, "the upgrade is not refused: {}", refused.output);
+    anyhow::ensure!(processes(machines)? == before, "a node has restarted");
+    Ok(())
 }

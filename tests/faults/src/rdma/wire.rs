@@ -101,8 +101,11 @@ fn judge([first, second]: &[Outcome; 2]) -> Result<(), String> {
         if number(&outcome.lines, "bytes over RDMA")? == 0 {
             return Err(format!("nothing went over RDMA on {name}"));
         }
-        if let Some(line) = outcome.lines.iter().find(|line| line.starts_with("not over RDMA")) {
-            return Err(format!("on {name}, a lane was {line}"));
+        let of_node =
+            |line: &&String| line.starts_with("halfmoon_lane{") && !line.contains("observer");
+        let lanes = Vec::from_iter(outcome.lines.iter().filter(of_node));
+        if lanes.is_empty() || !lanes.iter().all(|lane| lane.contains(r#"transport="rdma""#)) {
+            return Err(format!("on {name}, not all lanes are over RDMA: {lanes:?}"));
         }
     }
 
@@ -121,14 +124,19 @@ mod tests {
 
     #[test]
     fn a_run_needs_only_rdma_on_both_machines_a_clean_audit_and_sound_disks() {
+        let lane = |role, over| {
+            format!("\nhalfmoon_lane{{role=\"{role}\",node=\"1\",transport=\"{over}\"}} 1")
+        };
+        let good = "bytes over RDMA: 7".to_owned() + &lane("storage", "rdma");
         let verdict = |b: &str, flaws: u64, lost: u64| {
-            let a = format!("lost {lost}, doubled 0\nbytes over RDMA: 7\nflaws {flaws}");
+            let a = format!("lost {lost}, doubled 0\n{good}\nflaws {flaws}");
             judge(&[outcome(&a), outcome(b)])
         };
-        assert_eq!(verdict("bytes over RDMA: 7", 0, 0), Ok(()));
-        assert!(verdict("bytes over RDMA: 0", 0, 0).is_err());
-        assert!(verdict("bytes over RDMA: 7\nnot over RDMA: WARN", 0, 0).is_err());
-        assert!(verdict("bytes over RDMA: 7", 1, 0).is_err());
-        assert!(verdict("bytes over RDMA: 7", 0, 1).is_err());
+        assert_eq!(verdict(&good, 0, 0), Ok(()));
+        assert_eq!(verdict(&(good.clone() + &lane("observer", "tcp")), 0, 0), Ok(()));
+        assert!(verdict(&(good.clone() + &lane("engine", "tcp")), 0, 0).is_err());
+        assert!(verdict(&good.replace('7', "0"), 0, 0).is_err());
+        assert!(verdict("bytes over RDMA: 7", 0, 0).is_err());
+        assert!(verdict(&good, 1, 0).is_err() && verdict(&good, 0, 1).is_err());
     }
 }

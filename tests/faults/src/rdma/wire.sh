@@ -21,12 +21,12 @@ await() {
     until [ -e "$CUES/$1" ] || [ -e $CUES/over ]; do sleep 0.5; done
 }
 
-# Prints how many bytes the nodes in the folder $1 have written over RDMA, and their warnings about TCP. The
+# Prints how many bytes the nodes in the folder $1 have written over RDMA, and each of their lanes. The
 # bytes over TCP say nothing: whoever asks a node for its status uses TCP, such as the demo for its report.
 print_transports() {
     awk '/^halfmoon_lane_bytes_rdma_total/ { sum += $2 } END { printf "bytes over RDMA: %d\n", sum }' \
         "$1"/*/lanes.prom
-    grep -h 'WARN.*TCP' /srv/*.log | sed 's/^/not over RDMA: /'
+    grep -h '^halfmoon_lane{' "$1"/*/lanes.prom
 }
 
 # Kills a node by its role and number. The node is then restarted.

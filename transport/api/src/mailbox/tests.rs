@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 
-use halfmoon_wire::Versions;
 use proptest::prelude::*;
 
 use super::*;
@@ -24,11 +23,7 @@ struct Write {
 
 /// An empty ring.
 fn new_ring() -> (HeapMemory, RingWriter, RingReader) {
-    ring_of(Versions::OURS.newest())
-}
-
-fn ring_of(version: u16) -> (HeapMemory, RingWriter, RingReader) {
-    let writer = RingWriter::new(SIZE, RING_ID).for_version(version);
+    let writer = RingWriter::new(SIZE, RING_ID);
     (HeapMemory::new(SIZE), writer, RingReader::new(SIZE, RING_ID))
 }
 
@@ -90,9 +85,8 @@ proptest! {
     fn every_message_is_read_once_and_whole_and_in_order(
         lens in prop::collection::vec(message_len(), 1..200),
         paces in prop::collection::vec(0usize..6, 1..50),
-        version in 8u16..=9,
     ) {
-        let (memory, mut writer, mut reader) = ring_of(version);
+        let (memory, mut writer, mut reader) = new_ring();
         let mut queue = VecDeque::new();
         let mut sent = 0;
         let mut paces = paces.iter().cycle();
@@ -161,9 +155,9 @@ proptest! {
     /// M4: one byte of the header or the payload is changed.
     #[test]
     fn an_entry_with_a_changed_byte_is_corrupt(
-        len in 1usize..300, index in 0usize..324, flipped_bits in 1u8..=255, version in 8u16..=9,
+        len in 1usize..300, index in 0usize..324, flipped_bits in 1u8..=255,
     ) {
-        let (memory, mut writer, mut reader) = ring_of(version);
+        let (memory, mut writer, mut reader) = new_ring();
         let message = payload(len, 1);
         let placement = writer.place(&[&message]).unwrap();
         let mut entry = writes(&placement, &message).remove(0);
@@ -227,10 +221,18 @@ fn an_entry_of_an_earlier_lap_is_not_read_again() {
 }
 
 #[test]
-fn a_reader_of_version_8_gets_the_entries_that_it_knows() {
-    let header = ring_of(8).1.place(&[b"old"]).unwrap().header;
-    let covered = [&header[..16], &header[20..], b"old"].concat();
-    assert_eq!(header[12..20], [[1, 0, 0, 0], crc32c(&covered).to_le_bytes()].concat());
+fn a_message_with_which_the_last_release_negotiates_is_read() {
+    let (memory, mut writer, mut reader) = new_ring();
+    let mut placement = writer.place(&[b"old"]).unwrap();
+    let header = &mut placement.header;
+    header[12] = 1;
+    let crc = crc32c(&[&header[..16], &header[20..], b"old"].concat());
+    header[16..20].copy_from_slice(&crc.to_le_bytes());
+
+    apply(&memory, &writes(&placement, b"old").remove(0));
+    writer.commit(&placement);
+    share_extent(&mut writer, &mut reader);
+    assert_eq!(reader.next(memory.words()), ReadResult::Message(b"old"));
 }
 
 #[test]

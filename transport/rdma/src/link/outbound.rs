@@ -15,7 +15,6 @@ use super::{
     DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
     QueuedWrite, Remote, SENT_NOTES_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
 };
-use crate::message::Version;
 use crate::note::{Immediate, Note, NoteKind};
 use crate::verbs::{NOTES_DEPTH, OwnMemory, Reach, Registration, SEND_DEPTH};
 use crate::work::RemoteKey;
@@ -52,7 +51,7 @@ impl Link {
     pub(crate) fn write_now(&mut self, to: RemoteSpan, source: &Source<'_>) -> Option<usize> {
         let Source::Bytes { head, parts, tail } = source else { return None };
         let len = source.len();
-        let is_next = !self.has_waiting() && self.version == Version::Immediates && self.can_add();
+        let is_next = !self.has_waiting() && self.can_add();
         if !is_next || !(1..=PIECE_BYTES).contains(&len) {
             return None;
         }
@@ -157,7 +156,7 @@ impl Link {
 
     #[inline(never)]
     fn push_word(&mut self, to: RemoteSpan, word: u64) -> Result<(), PostError> {
-        if self.version == Version::Notes {
+        if broken!(WordWrittenPlainly) {
             return self.push_write(to, Source::bytes(&word.to_le_bytes()), None, None);
         }
         if !self.has_room() {
@@ -463,7 +462,7 @@ impl Link {
         };
         self.pair.add_write(source, offset, len, RemoteKey { address, ..target });
 
-        let needs_note = first.token.is_some() || self.version == Version::Notes;
+        let needs_note = first.token.is_some();
         first.done += len;
         if first.done >= first.len {
             self.pop();

@@ -1,8 +1,7 @@
 //! The proof that a new link works. Each side writes its *first word* into the other's memory, then a pattern
 //! that fills whole packets, and then sends [`NoteKind::Hello`].
 //!
-//! If the word arrives and the pattern does not, the path is too narrow for the adapters' packets. A peer of
-//! [`Version::Notes`] has room only for the word.
+//! If the word arrives and the pattern does not, the path is too narrow for the adapters' packets.
 
 use std::io;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use halfmoon_transport::memory::{self, WORD};
 use halfmoon_transport::{HeapMemory, RegionId, RemoteSpan, Source};
 
 use super::{Link, Remote, Stage};
-use crate::message::{End, Version};
+use crate::message::End;
 use crate::note::NoteKind;
 use crate::verbs::{Device, Reach, Registration};
 
@@ -52,9 +51,7 @@ impl Link {
 
         self.wants_report = true;
         self.write_proof(0, &FIRST_WORD)?;
-        if self.version == Version::Immediates {
-            self.write_proof(WORD, &pattern())?;
-        }
+        self.write_proof(WORD, &pattern())?;
         self.push_note(NoteKind::Hello);
         self.flush()
     }
@@ -68,7 +65,7 @@ impl Link {
     /// Whether the peer's proof is in place. If it is missing when the peer's [`NoteKind::Hello`] has
     /// arrived, the peer or an adapter is broken.
     pub(crate) fn has_proof(&self) -> bool {
-        self.has(0, &FIRST_WORD) && (self.version == Version::Notes || self.has(WORD, &pattern()))
+        self.has(0, &FIRST_WORD) && self.has(WORD, &pattern())
     }
 
     /// Whether a first word has arrived, in either direction, and the pattern after it has not.

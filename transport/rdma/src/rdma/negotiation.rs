@@ -12,7 +12,7 @@ use crate::addresses::PortAddress;
 use crate::choice::Choice;
 use crate::conversation::Conversation;
 use crate::link::Link;
-use crate::message::{Decision, End, Fabric, Message, Version};
+use crate::message::{Decision, End, Message};
 
 /// How long the first words of both sides may take. After that, the side that dialled decides for TCP. With
 /// `Choice::Rdma`, it first dials again.
@@ -124,8 +124,7 @@ impl Rdma {
             let is_patient = self.choice == Choice::Rdma && !self.trials.keeps_failing(address);
             self.trials.why_broken(address).filter(|_| !is_patient)
         });
-        let version = self.version;
-        self.talk(lane, |conversation, tcp| conversation.send_version(tcp, lane, version));
+        self.talk(lane, |conversation, tcp| conversation.send_mark(tcp, lane));
 
         let refusal = self.no_adapter.or(failure);
         if let Some(why) = refusal.or_else(|| self.add_link(lane).err()) {
@@ -183,9 +182,6 @@ impl Rdma {
     pub(super) fn send_end(&mut self, lane: LaneId) -> Result<bool, NoRdma> {
         let end = self.links.get(lane).ok_or(NoRdma::NoConnection)?.local_end();
         let conversation = self.conversation(lane).ok_or(NoRdma::NoConnection)?;
-        if end.fabric != Fabric::Roce && conversation.version != Some(Version::Immediates) {
-            return Err(NoRdma::PeerCannot);
-        }
         let is_new = !std::mem::replace(&mut conversation.has_sent_end, true);
         if is_new {
             self.send(lane, Message::End(end));
@@ -286,11 +282,10 @@ impl Rdma {
             }
         }
 
-        // The side that dialled begins as soon as it knows the peer's version.
-        let begins = |state: &LaneState| state.is_dialler() || self.version == Version::Notes;
+        // The side that dialled begins as soon as it has the peer's mark.
         if self.links.get(lane).is_some()
-            && self.lanes.get(&lane).is_some_and(begins)
-            && self.conversation(lane).is_some_and(|conversation| conversation.version.is_some())
+            && self.lanes.get(&lane).is_some_and(LaneState::is_dialler)
+            && self.conversation(lane).is_some_and(|conversation| conversation.has_mark)
             && let Err(why) = self.send_end(lane)
         {
             self.refuse(lane, why);
@@ -348,9 +343,9 @@ impl Rdma {
     /// Connects this side's end of a link with the peer's. If the peer has answered this side's `End`, it is
     /// connected, and gets the proof. Otherwise this side answers, and waits for the peer's proof.
     pub(super) fn connect(&mut self, lane: LaneId, end: &End) -> Result<(), NoRdma> {
-        let version = self.conversation(lane).and_then(|conversation| conversation.version);
-        let (Some(version), Some((_, peer)), Some(link)) =
-            (version, self.tcp.addresses(lane), self.links.get_mut(lane))
+        let has_mark = self.conversation(lane).is_some_and(|conversation| conversation.has_mark);
+        let (true, Some((_, peer)), Some(link)) =
+            (has_mark, self.tcp.addresses(lane), self.links.get_mut(lane))
         else {
             return Err(NoRdma::NoConnection);
         };
@@ -359,7 +354,7 @@ impl Rdma {
             tracing::warn!(%lane, %peer, ours = ?own_end.fabric, theirs = ?end.fabric, "{why}");
         })?;
 
-        let connected = link.connect(end, version, &self.host.settings).and_then(|()| {
+        let connected = link.connect(end, &self.host.settings).and_then(|()| {
             // The link of a trial carries no other writes.
             if self.lanes.contains_key(&lane) {
                 let notes = self.exposures.register_for(lane, link.device())?;

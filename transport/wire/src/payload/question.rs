@@ -1,6 +1,5 @@
 //! The *question* of a step. A replay finds a recorded answer by its place. If a mended loop begins one
 //! element earlier, each element would get the answer of its neighbour. So a step says what it has answered.
-//! Since version [`QUESTIONS`](crate::version::QUESTIONS).
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 

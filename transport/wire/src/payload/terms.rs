@@ -1,5 +1,5 @@
 //! The *terms* of a root. A callee gets the same from its caller, in memory. A child is a root of its own, so
-//! it needs them in its Init. Since version [`REPAIRS`](crate::version::REPAIRS).
+//! it needs them in its Init.
 
 use crate::{DecodeError, Reader, SeqNum, Writer};
 

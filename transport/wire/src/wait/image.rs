@@ -78,8 +78,7 @@ pub struct Carried {
     /// The journals that the root had when it was last suspended, encoded. Empty if it never was. Of long
     /// journals, this is only the beginning.
     pub journals: Vec<u8>,
-    /// The [digests](super::digest) of the [pieces](super::piece) that have the rest of long journals. Since
-    /// version [`LINEAGES`](crate::version::LINEAGES).
+    /// The [digests](super::digest) of the [pieces](super::piece) that have the rest of long journals.
     pub pieces: Vec<u128>,
     /// What the root had done by then, for people. No replay reads it. Since the same version.
     pub trail: Vec<u8>,
@@ -116,7 +115,7 @@ pub struct Failures {
     /// Why the last attempt has failed.
     pub error: String,
     /// From this time on, by the same clock, the next attempt may have only undo calls left to make. Only a
-    /// root in a queue has it. Since version [`REPAIRS`](crate::version::REPAIRS).
+    /// root in a queue has it.
     pub undo_ns: Option<u64>,
 }
 

@@ -1,6 +1,5 @@
 //! *Lines*. A line is a queue with one key. Its *members* are the roots that have entered it, and have not
-//! ended. A member is a *holder* once it has its turn, and a *waiter* before that. All of this exists since
-//! version [`LINEAGES`](crate::version::LINEAGES).
+//! ended. A member is a *holder* once it has its turn, and a *waiter* before that.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 

@@ -10,7 +10,7 @@ const DRIFT_PARTS: u64 = 1000;
 const MARGIN_NS: u64 = 5_000_000;
 
 /// Lets a wait keep its length if the time of the log steps. The wait is over at `until_ns`, or once engines
-/// have counted `left_ns` down by their monotonic clocks. Since version [`TIMERS`](crate::version::TIMERS).
+/// have counted `left_ns` down by their monotonic clocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timer {
     /// The deadline that the function has named, in ns since 1970. The timer holds for no other one.

@@ -60,10 +60,8 @@ impl Shared {
 
 /// The resident memory of a process, or 0 if the process has ended.
 fn resident_bytes(process: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
-    let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    let kib = resident.and_then(|rest| rest.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.unwrap_or(0) << 10
+    let status = procfs::process::Process::new(process.cast_signed()).and_then(|it| it.status());
+    status.ok().and_then(|status| status.vmrss).unwrap_or(0) << 10
 }
 
 /// The space of all files in a directory. Files that are removed meanwhile count as nothing.

@@ -219,7 +219,7 @@ impl<D: Directory> Session<D> {
             Message::Status(status) => {
                 if let Some(member) = self.core.outboxes.borrow_mut().member(node) {
                     member.watch.note_status(status);
-                    member.store = status.store.unwrap_or_default();
+                    member.store = status.store;
                 }
                 Ok(())
             }

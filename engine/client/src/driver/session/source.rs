@@ -8,7 +8,6 @@
 //! Both streams may arrive at once, because the view skips the records that it has.
 
 use halfmoon_transport::{Endpoint, LaneId, Transport};
-use halfmoon_wire::version::FORWARDING;
 use halfmoon_wire::{Message, NodeId, Role, SeqNum, broken};
 
 use super::Session;
@@ -180,7 +179,7 @@ impl<D: Directory> Session<D> {
     pub(super) fn tend_source<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
         let (node, address, stage) = match &self.source {
             Source::Unknown | Source::Sequencer => return,
-            Source::Found => return self.ask_for_source(endpoint),
+            Source::Found => return self.ask_for_source(),
             Source::Forwarder { node, address, stage } => (*node, address, *stage),
         };
 
@@ -209,10 +208,9 @@ impl<D: Directory> Session<D> {
         }
     }
 
-    fn ask_for_source<T: Transport>(&mut self, endpoint: &Endpoint<T>) {
+    fn ask_for_source(&mut self) {
         self.source = Source::Sequencer;
-        let version = self.sequencers.active().map_or(0, |lane| endpoint.version(lane));
-        if self.role == Role::Engine && version >= FORWARDING {
+        if self.role == Role::Engine && self.sequencers.active().is_some() {
             let address = self.followers.address.clone();
             self.tell_sequencer(&Message::AskSource { forwards_at: address.as_deref() });
         }

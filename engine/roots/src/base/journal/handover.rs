@@ -1,5 +1,5 @@
 //! How the [starts](super::starts) of a tree reach another version if no Suspend carries them: by the choice
-//! of that version (J9), or by a rehearsal (J10).
+//! of that version (J9).
 //!
 //! ```text
 //! in a choice:  began u64 | accepts inputs u8 | (slot u128 | count u32 | starts) …
@@ -16,8 +16,6 @@ pub(crate) enum Extent {
     Whole,
     /// Each function stops at its next call or spawn, because another version is chosen (J9).
     UntilStart,
-    /// Each function stops at the end of its journal (J10).
-    Rehearsal,
 }
 
 impl Journals {
@@ -61,12 +59,13 @@ impl Journals {
             && self.all_woken().any(|(slot, it)| it.starts().len() > self.starts.of(slot).len())
     }
 
-    /// Adds those starts, as far as a rehearsal has found them. The others have an unknown input.
-    pub(crate) fn learn_from(&mut self, rehearsed: &Self) {
-        for (slot, journal) in rehearsed.all_woken() {
-            for (number, unknown) in journal.starts().into_iter().enumerate() {
-                let start = rehearsed.starts.of(slot).get(number).copied().unwrap_or(unknown);
-                self.starts.add(slot, number, start);
+    /// Adds those starts, each with an unknown input (J10).
+    pub(crate) fn add_unknown_starts(&mut self) {
+        let woken =
+            Vec::from_iter(self.all_woken().map(|(slot, journal)| (slot, journal.starts())));
+        for (slot, starts) in woken {
+            for (number, unknown) in starts.into_iter().enumerate() {
+                self.starts.add(slot, number, unknown);
             }
         }
     }

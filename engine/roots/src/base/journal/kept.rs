@@ -26,8 +26,7 @@ use halfmoon_protocol::ReadSet;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
-use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
-use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS, SAFE_DEFAULTS, STORED_PATCHES};
+use halfmoon_wire::limits::CALLEES_MAX;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
@@ -149,11 +148,8 @@ pub(crate) struct Journals {
     result_bytes: usize,
     /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
     pub(super) max_bytes: usize,
-    /// The active lane version. It says which parts of the encoding all nodes can read.
-    lane_version: u16,
-    /// Whether entries may have patches (J14). The first attempt of a run decides that, because the journals
-    /// of its attempts are compared.
-    pub(super) has_patches: Option<bool>,
+    /// Whether all nodes can read the parts of the encoding that J16 and J17 need.
+    has_safe_defaults: bool,
     pub(super) starts: Starts,
     /// The position at which the root began, or was last woken.
     pub(crate) began: SeqNum,
@@ -212,26 +208,15 @@ impl Journals {
         Ok(())
     }
 
-    /// The journals for a rehearsal of what the root was woken with (J10).
-    pub(crate) fn for_rehearsal(&self) -> Self {
-        Self { woken: self.woken.clone(), extent: Extent::Rehearsal, ..Self::default() }
-    }
-
     /// The journal of each instance that had not ended when the root was suspended.
     pub(super) fn all_woken(&self) -> impl Iterator<Item = (Slot, &Journal)> {
         self.woken.keys().filter_map(|slot| Some((*slot, &self.woken(*slot)?.journal)))
     }
 
-    /// Prepares for an attempt whose journals may have this many bytes. Before lane version 8, they have to
-    /// fit into an image.
-    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, lane_version: u16) {
-        self.lane_version = lane_version;
-        self.has_patches.get_or_insert(lane_version >= STORED_PATCHES);
-        self.max_bytes = max_bytes.min(self.encoded_max_bytes());
-    }
-
-    const fn encoded_max_bytes(&self) -> usize {
-        if self.lane_version >= LINEAGES { JOURNALS_MAX_BYTES } else { PIECE_BYTES }
+    /// Prepares for an attempt whose journals may have this many bytes.
+    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, has_safe_defaults: bool) {
+        self.has_safe_defaults = has_safe_defaults;
+        self.max_bytes = max_bytes.min(JOURNALS_MAX_BYTES);
     }
 
     /// Lets the version that was chosen at this position give other inputs to its starts (J8).
@@ -446,14 +431,14 @@ impl Journals {
         let (mut bytes, mut questions) = (Vec::new(), Vec::new());
         self.encode_unended(Slot::ROOT, root, looks, &mut Writer(&mut bytes), &mut questions)?;
         let has_no_undos = self.undos == Undos::None || broken!(UndosNotCarried);
-        if has_no_undos && self.lane_version >= SAFE_DEFAULTS {
+        if has_no_undos && self.has_safe_defaults {
             Writer(&mut questions).u128(Slot::ROOT.0).u8(9);
         }
         // The limit is for answers. If the questions find no room beside them, a resume warns of that.
-        if bytes.len() + questions.len() <= self.encoded_max_bytes() {
+        if bytes.len() + questions.len() <= JOURNALS_MAX_BYTES {
             bytes.append(&mut questions);
         }
-        (bytes.len() <= self.encoded_max_bytes() && !self.is_full).then_some(bytes)
+        (bytes.len() <= JOURNALS_MAX_BYTES && !self.is_full).then_some(bytes)
     }
 
     fn encode_unended(
@@ -480,7 +465,7 @@ impl Journals {
             entries.to_mut().push_stop(undos, unended.lacks_result && !broken!(DoubtNotRecorded));
         }
         out.u128(slot.0).u8(0).u128(known_as.0).bytes(&entries.bytes);
-        if unended.may_have_sent && self.lane_version >= LINEAGES && !broken!(SendingNotCarried) {
+        if unended.may_have_sent && !broken!(SendingNotCarried) {
             out.u128(slot.0).u8(5);
         }
         for (name, ReadSecret { entries, sealed }) in secrets {
@@ -492,11 +477,11 @@ impl Journals {
             out.u128(slot.0).u8(4).u32(tries.count).u64(tries.first_ns).text(error);
         }
         let has_starts = !self.starts.of(slot).is_empty() && !broken!(InputsNotCarried);
-        if has_starts && self.lane_version >= REPAIRS {
+        if has_starts {
             Start::encode_all(self.starts.of(slot), out.u128(slot.0).u8(6));
         }
         let has_questions = !unended.questions.is_empty() && !broken!(QuestionsNotCarried);
-        if has_questions && self.lane_version >= QUESTIONS {
+        if has_questions {
             unended.questions.encode(Writer(questions).u128(slot.0).u8(7));
         }
         if let Some(own) = unended.own_questions.before(journal.len)
@@ -520,7 +505,7 @@ impl Journals {
                 None => {}
             }
         }
-        if !reads.is_empty() && self.lane_version >= SAFE_DEFAULTS && !broken!(ReadsNotCarried) {
+        if !reads.is_empty() && self.has_safe_defaults && !broken!(ReadsNotCarried) {
             reads.encode(out.u128(slot.0).u8(10));
         }
         Some(())

@@ -421,9 +421,6 @@ impl Recorder {
             Copied::Patched(_, value) => value.clone(),
             Copied::Whole(_) | Copied::TooLong => return,
         };
-        if self.all.borrow().has_patches != Some(true) {
-            return;
-        }
         match self.is_in_transaction() {
             true => self.versions_of_transaction.insert(asked.names, value),
             false => self.versions.insert(asked.names, value),

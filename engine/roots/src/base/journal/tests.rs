@@ -5,7 +5,6 @@ use std::rc::Rc;
 
 use halfmoon_protocol::call::{Ended, Point, Status};
 use halfmoon_protocol::suspend::Reached;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{InstanceId, RunId};
 
 use super::*;
@@ -31,7 +30,7 @@ const fn plain(kind: Kind) -> Asked {
 fn woken_with(journals: &[u8]) -> Shared {
     let all = Shared::default();
     all.borrow_mut().begin_run(RunId(1), journals).unwrap();
-    all.borrow_mut().begin_attempt(JOURNALS_MAX_BYTES, REPAIRS);
+    all.borrow_mut().begin_attempt(JOURNALS_MAX_BYTES, false);
     all
 }
 
@@ -111,7 +110,7 @@ fn journals_that_contradict_each_other_or_lack_a_value_are_not_whole() {
 
     let (all, operations) = (woken_with(&[]), [(read(1), Recorded::Value(&[0; 100]))]);
     for (max_bytes, is_whole) in [(99, false), (200, true)] {
-        all.borrow_mut().begin_attempt(max_bytes, REPAIRS);
+        all.borrow_mut().begin_attempt(max_bytes, false);
         drop(attempt(&all, &operations));
         assert_eq!(after_wake(&all).is_some(), is_whole);
     }
@@ -204,9 +203,27 @@ fn a_batch_is_in_the_journal_only_once_the_log_has_it() {
 }
 
 #[test]
+fn a_spawn_of_a_release_without_starts_is_repeated_only_if_a_person_accepts_its_input() {
+    let (all, version) = (woken_with(&[]), halfmoon_registry::manifest::Version::of(b"next"));
+    let spawn = Asked { kind: Kind::Spawn, names: hash(Some(b"pay")) };
+    drop(attempt(&all, &[(spawn, Recorded::Instance(7))]));
+    let all = after_wake(&all).unwrap();
+    all.borrow_mut().add_unknown_starts();
+
+    for (accepts, expected) in [(false, Err(Difference::Unknown)), (true, Ok(()))] {
+        let start = Start::new(Way::Spawned, "pay", 1, version);
+        assert_eq!(attempt(&all, &[]).begin_start(start, version, accepts, false), expected);
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::assert_found;
     assert_found(&[
+        (
+            "UnknownInputPasses",
+            a_spawn_of_a_release_without_starts_is_repeated_only_if_a_person_accepts_its_input,
+        ),
         ("JournalHasLostBatch", a_batch_is_in_the_journal_only_once_the_log_has_it),
         ("JournalOfLastAttempt", a_woken_root_gets_the_answers_of_its_longest_attempt),
         (

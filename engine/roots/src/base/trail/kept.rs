@@ -20,9 +20,9 @@ const KEPT_MAX_BYTES: usize = 64 * 1024;
 const STEP_BYTES: usize = 64;
 
 impl Trail {
-    /// The encoding for a record. It is empty if there are no steps, or some node could not read it.
+    /// The encoding for a record. It is empty if there are no steps.
     pub(crate) fn keep(&mut self, base: &Base) -> Vec<u8> {
-        if self.steps.is_empty() || !base.has_lineages() {
+        if self.steps.is_empty() {
             return Vec::new();
         }
         self.is_eventful = true;

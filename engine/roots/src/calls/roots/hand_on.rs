@@ -8,15 +8,16 @@ use halfmoon_host::sync::give_way;
 use halfmoon_protocol::root::{self, Started};
 use halfmoon_wire::{SeqNum, broken};
 
-use super::attempts::{Next, after_stop, has_effects, has_init, next_start, settle};
+use super::attempts::{Next, has_effects, has_init, next_start, settle};
 use super::life::Setback;
+use super::setbacks::after_stop;
 use super::suspension::hand_over_callers;
 use super::task::can_be_dropped;
 use super::{Root, moves, surplus};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::Calls;
-use crate::calls::sleepers::{self, Deferral};
+use crate::calls::sleepers::Deferral;
 
 /// Whether an attempt elsewhere, or a later one, is likely to do better.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +63,7 @@ fn may_get_init(base: &Base, root: &Root) -> bool {
 /// Returns if the root stays awake.
 async fn suspend(base: &Rc<Base>, root: &Root) -> Result<(), Halt> {
     let has_journals = !root.tree.journals.borrow().are_new();
-    if !has_journals || !sleepers::can_be_listed(base) || broken!(DeclinedCallRefused) {
+    if !has_journals || broken!(DeclinedCallRefused) {
         return Ok(());
     }
     let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));

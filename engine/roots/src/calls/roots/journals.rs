@@ -54,7 +54,7 @@ pub(super) async fn begin(
     }
     journals
         .borrow_mut()
-        .begin_attempt(max_bytes(root, attempt, function), base.log.lane_version());
+        .begin_attempt(max_bytes(root, attempt, function), base.has_safe_defaults());
     Ok(Some(Slot::ROOT))
 }
 

@@ -9,8 +9,9 @@ use halfmoon_protocol::root::{self, Started};
 use halfmoon_wire::{InstanceId, broken};
 use tokio::sync::oneshot;
 
-use super::attempts::{has_init, is_in_cluster, next_start};
+use super::attempts::{has_init, next_start};
 use super::fresh::{self, Freshness};
+use super::preparation::is_in_cluster;
 use super::{Acceptance, Origin, Root};
 use crate::base::Base;
 use crate::base::ops::Halt;

@@ -100,9 +100,7 @@ async fn must_move_now(base: &Base, tree: &Tree) -> bool {
 
 /// Whether a move may succeed. It would lose the failure of a callee that is not joined yet.
 fn can_move(base: &Base, root: &Root) -> bool {
-    root.tree.blame.borrow().is_none()
-        && base.own_horizon(root.id).is_some()
-        && sleepers::can_be_listed(base)
+    root.tree.blame.borrow().is_none() && base.own_horizon(root.id).is_some()
 }
 
 /// Moves a root whose attempt was ended for that. Its next attempt finds out what has come of it.

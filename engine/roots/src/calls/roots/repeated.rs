@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use halfmoon_wire::{InstanceId, broken, tag};
 
-use super::attempts::is_in_cluster;
+use super::preparation::is_in_cluster;
 use crate::base::{Base, tail_lease};
 use crate::calls::messages::{Invoke, Invoked};
 

@@ -106,9 +106,7 @@ pub(crate) struct Root {
     /// The position at which the last attempt was to begin if the log had no Init, and its seed for that
     /// case. `None` before the first attempt with a request.
     own_seed: Cell<Option<(SeqNum, Option<Seed>)>>,
-    /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
-    /// true as long as it is not known.
-    pub(crate) has_key: Cell<bool>,
+    pub(super) keyed: Cell<Keyed>,
     pub(super) sight: Cell<Sight>,
     pub(super) freshness: Cell<Freshness>,
 
@@ -149,11 +147,24 @@ pub(crate) struct Root {
     pub(super) answered: RefCell<Option<Invoked>>,
     /// Whether the root is sure to run to its end.
     pub(super) acceptance: Cell<Acceptance>,
-    /// Whether the root's id comes from an idempotency key, as far as this engine knows.
-    pub(super) is_keyed: bool,
     /// Whether a client's request has begun the root here. As long as the log has nothing of such a root, the
     /// root is only needed while a client waits for it.
     pub(super) is_from_client: bool,
+}
+
+/// Whether the id of a root comes from an idempotency key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keyed {
+    Yes,
+    No,
+    /// The root is from the log, and no attempt here has read its seed.
+    Unknown,
+}
+
+impl From<bool> for Keyed {
+    fn from(has_key: bool) -> Self {
+        if has_key { Self::Yes } else { Self::No }
+    }
 }
 
 /// How a request relates to the root that has the same idempotency key.
@@ -169,13 +180,13 @@ pub(super) enum KeyUse {
 
 impl Root {
     pub(crate) fn new(id: InstanceId, origin: Origin, horizon: Horizon, now_ns: u64) -> Rc<Self> {
-        let (requested, is_keyed) = match &origin {
+        let (requested, keyed) = match &origin {
             Origin::Client { invoke, fingerprint } => {
                 let function = invoke.function.clone();
-                (Some(Requested { function, fingerprint: *fingerprint }), invoke.keyed)
+                (Some(Requested { function, fingerprint: *fingerprint }), invoke.keyed.into())
             }
-            Origin::Request(request) => (None, request.keyed),
-            Origin::Log => (None, true),
+            Origin::Request(request) => (None, request.keyed.into()),
+            Origin::Log => (None, Keyed::Unknown),
         };
 
         let mut known_ids = Vec::new();
@@ -198,7 +209,7 @@ impl Root {
             run: Cell::new(None),
             is_logged: Cell::new(!is_from_client),
             own_seed: Cell::new(None),
-            has_key: Cell::new(is_keyed),
+            keyed: Cell::new(keyed),
             sight: Cell::new(Sight { positions, is_chosen: false }),
             freshness: Cell::new(Freshness::Confirmed),
 
@@ -219,7 +230,6 @@ impl Root {
             was_left: Cell::new(false),
             answered: RefCell::default(),
             acceptance: Cell::new(Acceptance::Open),
-            is_keyed,
             is_from_client,
         })
     }
@@ -507,10 +517,15 @@ impl Root {
         self.requested.borrow().as_ref().is_some_and(is_other)
     }
 
+    /// Whether a later call may have the root's id, because the id comes from an idempotency key.
+    pub(crate) fn may_have_key(&self) -> bool {
+        self.keyed.get() != Keyed::No
+    }
+
     /// Whether only its clients needed the root, and none of them waits any more.
     pub(super) fn is_abandoned(&self) -> bool {
         let waiters = self.waiters.borrow();
-        !self.is_keyed
+        !self.may_have_key()
             && self.acceptance.get() == Acceptance::Open
             && self.is_from_client
             && waiters.iter().all(|(_, reply)| reply.is_closed())

@@ -22,9 +22,7 @@ use crate::calls::{Calls, sleepers};
 /// Begins to suspend a root that finds no seat. Returns false if that is not possible now.
 pub(crate) fn suspend_queued(calls: &Rc<Calls>, queued: Queued, function: &FunctionName) -> bool {
     let (base, id) = (&calls.base, queued.root);
-    let can_leave = sleepers::can_be_listed(base)
-        && knows_all_attempts(base, id)
-        && !calls.roots.borrow().contains_key(&id);
+    let can_leave = knows_all_attempts(base, id) && !calls.roots.borrow().contains_key(&id);
     let Some(horizon) = base.own_horizon(id).filter(|_| can_leave) else { return false };
 
     let root = Root::new(id, Origin::Log, base.hold(horizon), base.now_ns());

@@ -17,7 +17,6 @@ use halfmoon_host::sync::give_way;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Start, Started};
 use halfmoon_protocol::suspend::{Reached, Suspension};
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{SeqNum, broken};
 
@@ -224,8 +223,7 @@ pub(super) async fn suspend_for(
     let is_whole = |(_, reached): &(_, Reached)| has_seen_all || reached.is_before_step;
     let mut kept = root.tree.journals.borrow().of_failed(looks);
     if let Some((_, reached)) = &mut kept {
-        // The engines of earlier releases send side effects as rivals, too.
-        reached.is_before_step |= base.has_lineages() && root.tree.journals.borrow().are_pinned();
+        reached.is_before_step |= root.tree.journals.borrow().are_pinned();
     }
 
     let (rest, journals, reached) = match (allowed, kept.filter(is_whole)) {
@@ -252,7 +250,7 @@ pub(super) async fn suspend_for(
         return Ok(());
     }
     let undo_ns = root.life.borrow().undo_ns();
-    if attempt.ticket().is_some() && undo_ns < u64::MAX && base.log.lane_version() >= REPAIRS {
+    if attempt.ticket().is_some() && undo_ns < u64::MAX {
         let in_ns = undo_ns.saturating_sub(base.now_ns());
         failures.undo_ns = base.log.sequencer_time_ns().map(|now_ns| now_ns.saturating_add(in_ns));
     }

@@ -65,7 +65,7 @@ pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
 
 /// Returns how the root has left. `None`: it waits here for a time, or for a person.
 async fn attempt_while_due(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
-    if let Err(answer) = attempts::prepare(calls, root).await {
+    if let Err(answer) = super::preparation::prepare(calls, root).await {
         root.answer(&answer);
         return Some(Exit::Done);
     }

@@ -13,7 +13,6 @@ use super::attempts::{Passed, find_cancel, has_init, is_inherited};
 use super::rest::is_newly_asked;
 use super::{Origin, Root, surplus};
 use crate::base::Base;
-use crate::base::journal::Extent;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::messages::{Invoke, Invoked};
 use crate::calls::queues::Debt;
@@ -133,10 +132,7 @@ pub(crate) async fn start_at_rate(
         attempt.ticket().map(|ticket| ticket.line).filter(|line| queues::has_rate(base, *line));
     let root = line.and_then(|_| calls.roots.borrow().get(&id).cloned());
     let (Some(line), Some(root)) = (line, root) else { return Ok(attempt) };
-    if root.tree.journals.borrow().extent == Extent::Rehearsal
-        || base.own_horizon(id).is_none()
-        || broken!(LateStartUnpaid)
-    {
+    if base.own_horizon(id).is_none() || broken!(LateStartUnpaid) {
         return Ok(attempt);
     }
 

@@ -3,25 +3,20 @@
 
 use std::rc::Rc;
 
-use halfmoon_host::sync::first_of;
-use halfmoon_protocol::root::{self, Start, Started};
-use halfmoon_protocol::{Attempt, Fault, Stop};
+use halfmoon_protocol::{Attempt, Fault, root};
 use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{FunctionName, SeqNum, broken, tag};
 
-use super::attempts::{is_inherited, plan_of};
+use super::attempts::{has_init, is_inherited};
 use super::life::Event;
-use super::rest::{is_cancelled, wait_for_forced_cancel};
 use super::{Root, Sight};
-use crate::base::journal::{Extent, Journals, Slot};
+use crate::base::journal::{Extent, Journals};
 use crate::base::ops::{EngineOps, Halt};
-use crate::base::tree::Tree;
 use crate::base::{Base, NotDone, tail_lease};
 use crate::calls::Calls;
 use crate::calls::messages::{Choice, Resumed};
-use crate::calls::session::{self, AttemptLost, Cancel, Plan};
+use crate::calls::session::AttemptLost;
 
 /// Chooses the version of the function that a root runs, and the positions in the log as of which the root
 /// sees other functions and tables. Usually, the root's Init decides both, whatever was deployed since. An
@@ -65,7 +60,6 @@ pub(super) fn has_choice(base: &Base, root: &Root) -> bool {
 
 /// Gives the journals of such a root the starts that this engine has not seen, before `version` runs.
 pub(super) async fn find_starts(
-    calls: &Rc<Calls>,
     root: &Root,
     attempt: &Attempt<EngineOps>,
     version: Version,
@@ -81,41 +75,23 @@ pub(super) async fn find_starts(
     let has_run_another = root.tree.trail.borrow().version.is_some_and(|last| last != version);
     let is_new =
         attempt.chosen_version().is_some_and(|at| at >= attempt.began() || has_run_another);
-    let can_be_accepted = calls.base.log.lane_version() >= REPAIRS;
-    // An earlier release has kept no inputs of calls. Without a rehearsal, any would pass.
-    if is_new && can_be_accepted && journals.borrow().lack_starts() && !broken!(NoRehearsal) {
-        rehearse(calls, root).await?;
+    if is_new {
+        journals.borrow_mut().add_unknown_starts();
     }
     Ok(())
 }
 
-/// Lets the version that a root began with replay its journals, in a tree of its own (J10).
-async fn rehearse(calls: &Rc<Calls>, root: &Root) -> Result<(), Halt> {
-    let (base, tree) = (&calls.base, Tree::new(Vec::new(), calls.base.now_ns()));
-    tree.journals.replace(root.tree.journals.borrow().for_rehearsal());
-    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&tree));
-    let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
-    let Started::Run(mut attempt) = root::start(ops, start).await? else {
-        return Err(Stop::RunLost);
-    };
-    attempt.note_chosen_version(None);
-
-    if let Some(function) = function_of(base, &attempt) {
-        let plan = Plan {
-            slot: Some(Slot::ROOT),
-            is_version_chosen: false,
-            round: attempt.identity().lineage.round,
-            positions: attempt.positions(),
-            is_last: false,
-            is_repeat: false,
-            ..plan_of(base, root, function, Cancel::Ignored, Rc::default())
-        };
-        // However it ends, the starts up to there count.
-        let rehearsal = Box::pin(session::run(calls, &tree, plan, attempt));
-        drop(first_of(rehearsal, wait_for_forced_cancel(base, root)).await);
+/// Moves a root to what is deployed now, because the program of `function` is too old to run. Returns whether
+/// it does. It does only if that function was deployed again since the upgrade, which records the SDK. An
+/// earlier version may never have been meant for this root.
+pub(super) async fn leave_outdated(base: &Rc<Base>, root: &Root, function: &FunctionName) -> bool {
+    let rebuilt_at = base.registry.borrow().deployed_with_sdk_at(function);
+    let is_rebuilt = rebuilt_at.is_some_and(|at| at > root.sight.get().positions.earliest());
+    if !is_rebuilt || !has_init(base, root) || broken!(OutdatedRootStays) {
+        return false;
     }
-    root.tree.journals.borrow_mut().learn_from(&tree.journals.borrow());
-    if is_cancelled(base, root) { Err(Stop::Cancelled) } else { Ok(()) }
+    tracing::info!(root = %root.id, %function, "a call leaves a program with an outdated SDK");
+    log_choice(base, root, Choice::Current).await.is_ok()
 }
 
 /// Makes the next attempt of a root start now. `choice` is the version that the attempt runs. The default is
@@ -145,6 +121,14 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
         }
         false => Resumed::Yes,
     };
+    if changes_version
+        && is_inherited(&calls.base, root)
+        && root.life.borrow().is_attempted()
+        && !root.tree.journals.borrow().have_attempt()
+    {
+        let why = "the call was just taken over, and is replayed; send the request again";
+        return Resumed::NotDone(NotDone::unavailable(why));
+    }
     if changes_version && let Err(why) = log_choice(&calls.base, root, choice).await {
         return Resumed::NotDone(why);
     }
@@ -170,19 +154,10 @@ pub(crate) fn answer_to_move(
 /// Puts a choice into the log, so that an heir runs the same version, and compares the same starts (J9).
 async fn log_choice(base: &Rc<Base>, root: &Root, choice: Choice) -> Result<(), NotDone> {
     let (journals, ops) = (&root.tree.journals, base.ops());
-    if is_inherited(base, root)
-        && root.life.borrow().is_attempted()
-        && !journals.borrow().have_attempt()
-    {
-        let why = "the call was just taken over, and is replayed; send the request again";
-        return Err(NotDone::unavailable(why));
-    }
     journals.borrow_mut().extent = Extent::UntilStart;
 
     let accepts_inputs = choice == Choice::CurrentWithOtherInputs;
-    let hand_over = || {
-        journals.borrow().hand_over(accepts_inputs).filter(|_| base.log.lane_version() >= REPAIRS)
-    };
+    let hand_over = || journals.borrow().hand_over(accepts_inputs);
     let (current, mut starts) = (choice != Choice::Recorded, hand_over());
     let mut at = root::choose_version(&ops, root.id, current, starts.as_deref()).await?;
     // A start may have been under way.

@@ -46,7 +46,7 @@ pub(super) struct Plan {
     pub(super) next: Time,
     /// The root of the last run.
     pub(super) last: Option<InstanceId>,
-    /// `None` until all nodes can read it.
+    /// `None` in a plan of a release before 0.4.0.
     pub(super) past: Option<Past>,
     /// Set while times from before an adoption wait for their runs (S4).
     pub(super) guard: Option<Guard>,
@@ -84,23 +84,23 @@ pub(super) fn decide(
     missed: Missed,
     found: Option<Plan>,
     (now_ns, lag_ns): (u64, u64),
-    new_past: Option<Past>,
+    new_past: Past,
 ) -> Result<Step, String> {
     let Some(schedule) = schedule else { return Ok(without_schedule(found)) };
     let calendar = Calendar::parse(schedule)?;
     let kept = found.as_ref().and_then(|found| found.past.clone());
-    let mut past = kept.filter(|_| !broken!(TimesForgotten)).or(new_past);
+    let mut past = kept.filter(|_| !broken!(TimesForgotten)).unwrap_or(new_past);
 
     let (hash, last) = (hash_of(schedule), found.as_ref().and_then(|found| found.last));
     let guard = found.as_ref().and_then(|found| found.guard);
-    let plan_after = |from_ns, ran, past: Option<Past>| {
-        let next = next_time(&calendar, past.as_ref(), from_ns, ran)?;
+    let plan_after = |from_ns, ran, past: Past| {
+        let next = next_time(&calendar, &past, from_ns, ran)?;
         let guard = guard.filter(|guard| next.at_ns <= guard.upto_ns);
-        Ok::<_, String>(Plan { schedule: hash, next, last, past, guard })
+        Ok::<_, String>(Plan { schedule: hash, next, last, past: Some(past), guard })
     };
     let latest_ns = match broken!(PlanByEngineClock) {
         true => calendar.next(now_ns, None).map_or(0, |next| next.at_ns + lag_ns),
-        false => next_time(&calendar, past.as_ref(), now_ns + lag_ns, None)?.at_ns,
+        false => next_time(&calendar, &past, now_ns + lag_ns, None)?.at_ns,
     };
 
     let likely_ns = now_ns.saturating_sub(BEHIND_MAX_NS)..=latest_ns;
@@ -108,20 +108,16 @@ pub(super) fn decide(
         match found.filter(|found| found.schedule == hash && likely_ns.contains(&found.next.at_ns))
         {
             None => Step::Replace(Some(plan_after(now_ns, None, past)?)),
-            Some(found) if found.next.at_ns > now_ns => {
-                match found.past.is_none() && past.is_some() {
-                    true => Step::Replace(Some(Plan { past, ..found })),
-                    false => Step::Wait(found.next.at_ns),
-                }
-            }
+            Some(found) if found.next.at_ns > now_ns => match found.past.is_none() {
+                true => Step::Replace(Some(Plan { past: Some(past), ..found })),
+                false => Step::Wait(found.next.at_ns),
+            },
             Some(Plan { next, .. }) => {
                 let due = match missed {
                     Missed::Each if !broken!(MissedTimesSkipped) => next,
-                    Missed::Each | Missed::Latest => {
-                        latest_time(&calendar, past.as_ref(), next, now_ns)
-                    }
+                    Missed::Each | Missed::Latest => latest_time(&calendar, &past, next, now_ns),
                 };
-                past.iter_mut().for_each(|past| past.note(due.at_ns));
+                past.note(due.at_ns);
                 Step::Run { due, then: plan_after(due.at_ns, Some(due), past)? }
             }
         },
@@ -129,7 +125,7 @@ pub(super) fn decide(
 }
 
 /// The last time from `first` on that has come and has not run. There may be millions, so this bisects.
-fn latest_time(calendar: &Calendar, past: Option<&Past>, first: Time, now_ns: u64) -> Time {
+fn latest_time(calendar: &Calendar, past: &Past, first: Time, now_ns: u64) -> Time {
     // No such time is after `end_ns`.
     let (mut latest, mut end_ns) = (first, now_ns);
     while latest.at_ns < end_ns {
@@ -153,13 +149,13 @@ fn without_schedule(found: Option<Plan>) -> Step {
 /// The first time after `from_ns` that has not run (S2). `ran` is the time that runs now, if one does.
 fn next_time(
     calendar: &Calendar,
-    past: Option<&Past>,
+    past: &Past,
     mut from_ns: u64,
     ran: Option<Time>,
 ) -> Result<Time, &'static str> {
     loop {
         let time = calendar.next(from_ns, ran).ok_or("it has no further time")?;
-        match past.and_then(|past| past.covers(time.at_ns)) {
+        match past.covers(time.at_ns) {
             Some(last_ns) => from_ns = last_ns,
             None => return Ok(time),
         }

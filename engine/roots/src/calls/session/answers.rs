@@ -25,8 +25,6 @@ pub(super) struct RecordedWorker {
     pub(super) steps: Steps,
     /// Set by an answer that tells the function of a cancel.
     pub(super) has_told: Cell<bool>,
-    /// The last refusal of a table or a function that is not declared.
-    pub(super) unknown_name: Cell<Option<String>>,
 }
 
 impl Deref for RecordedWorker {
@@ -43,13 +41,7 @@ impl RecordedWorker {
         recorder: Option<Recorder>,
         steps: Steps,
     ) -> Self {
-        Self {
-            worker,
-            recorder: RefCell::new(recorder),
-            steps,
-            has_told: Cell::new(false),
-            unknown_name: Cell::new(None),
-        }
+        Self { worker, recorder: RefCell::new(recorder), steps, has_told: Cell::new(false) }
     }
 
     /// The worker itself. Its answers are not recorded.
@@ -93,12 +85,6 @@ impl RecordedWorker {
         });
         if let Answer::Refused { code: Refusal::Cancelled, .. } = answer {
             self.has_told.set(true);
-        } else if let Answer::Refused {
-            code: Refusal::UnknownTable | Refusal::UnknownFunction,
-            text,
-        } = *answer
-        {
-            self.unknown_name.set(Some(text.to_owned()));
         }
         self.worker.reply(id, answer)
     }

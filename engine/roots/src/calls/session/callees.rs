@@ -345,7 +345,11 @@ impl Session {
                 | AttemptLost::OtherVersion
                 | AttemptLost::BusyObject
                 | AttemptLost::NoMemory(_)
-                | AttemptLost::NoWorker(AcquireError::Declined(_) | AcquireError::Lacks(_))
+                | AttemptLost::NoWorker(
+                    AcquireError::Declined(_)
+                        | AcquireError::Lacks(_)
+                        | AcquireError::Outdated { .. }
+                )
         );
         if !may_wait || broken!(CalleesNotAwaited) {
             return lost;

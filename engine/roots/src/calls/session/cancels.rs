@@ -11,7 +11,6 @@
 //! at its next operation instead. It is not ended earlier, because the undo call for an operation is often
 //! noted just after that.
 
-use halfmoon_channel::limits::TEXT_MAX_BYTES;
 use halfmoon_channel::{Cause, ErrorKind, Outcome as Answer, tries};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
@@ -186,7 +185,7 @@ impl Session {
             return Ok(self.worker.reply_value(id, &undos, ValueAnswer::Value).map(drop)?);
         }
 
-        if has_failed && self.calls.base.has_lineages() && self.is_to_be_told().await? {
+        if has_failed && self.is_to_be_told().await? {
             self.worker.journal(|recorder| recorder.want_stop(undos));
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
@@ -197,22 +196,6 @@ impl Session {
         match self.worker.journal(|recorder| recorder.is_stopped_in_doubt()) {
             Some(true) => ErrorKind::add_doubt(&error.bytes()).into(),
             Some(false) | None => error,
-        }
-    }
-
-    /// The error of a root's function for its clients, which tells whether a cancel has caused it. An SDK
-    /// before 0.5.0 does not say so if it was told at a wait.
-    pub(super) fn marked_if_told(&self, error: Value) -> Value {
-        let is_for_clients = self.is_root() && self.attempt.identity().launch == Launch::Plain;
-        let is_told = self.attempt.carried().cancellation == Cancellation::Told;
-        if !(is_for_clients && is_told && self.calls.base.has_lineages()) {
-            return error;
-        }
-        match ErrorKind::split(&error.bytes()) {
-            (text, ErrorKind::Plain) if text.len() <= TEXT_MAX_BYTES => {
-                ErrorKind::Cancelled.mark(text.to_vec()).into()
-            }
-            _ => error,
         }
     }
 
@@ -250,7 +233,6 @@ impl Session {
         input: &Value,
         error: &[u8],
     ) -> Result<(), Unanswered> {
-        self.check_lane_version()?;
         let callee = self.find_callee(function, self.plan.positions.declared_at);
         let callee = callee.map_err(|(_, why)| {
             Unanswered::Attempt(AttemptLost::Failed(format!("an undo call is not made: {why}")))

@@ -16,7 +16,6 @@ use halfmoon_protocol::detached;
 use halfmoon_protocol::payload::{Launch, Lineage, Role, Terms};
 use halfmoon_protocol::wait::Wait;
 use halfmoon_registry::Function;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{InstanceId, SeqNum, broken, wait};
 
 use super::{AttemptLost, Cancel, Session, Unanswered};
@@ -31,8 +30,6 @@ pub(super) struct Children {
     are_queued: bool,
     /// Those that may run, and to which this attempt has passed no cancel on. The oldest is first.
     running: Vec<InstanceId>,
-    /// Whether the function has got the end of one that is in doubt, before its undo calls.
-    has_doubt: bool,
 }
 
 impl Children {
@@ -56,7 +53,7 @@ impl Children {
     ) -> Result<bool, Unanswered> {
         let awaited = wait.conditions.iter().filter(|(object, _)| object.table == wait::TABLE);
         let is_join = awaited.clone().next().is_some() && !broken!(ParentToldFirst);
-        if !is_join || base.log.lane_version() < REPAIRS {
+        if !is_join {
             return Ok(true);
         }
 
@@ -71,14 +68,6 @@ impl Children {
             }
         }
         Ok(false)
-    }
-
-    /// The error with which the parent ends. An SDK before 0.5.0 drops the doubt of a child that it cancels.
-    pub(super) fn with_doubt(&self, error: Value) -> Value {
-        match self.has_doubt.then(|| error.bytes()).as_deref().map(ErrorKind::split) {
-            Some((text, ErrorKind::Plain)) => ErrorKind::InDoubt.mark(text.to_vec()).into(),
-            Some(_) | None => error,
-        }
     }
 }
 
@@ -114,13 +103,6 @@ impl Session {
 
     async fn terms_of_child(&mut self) -> Result<Terms, Unanswered> {
         let limits = self.limits_of_callee();
-        if self.calls.base.log.lane_version() < REPAIRS {
-            let why = "the call of a child has limits once all nodes speak lane version 9";
-            return match limits {
-                StepLimits::NONE => Ok(Terms::default()),
-                _ => Err(Unanswered::Attempt(AttemptLost::Outage(why.to_owned()))),
-            };
-        }
 
         let role = if self.is_to_be_told().await? && !broken!(CancelStartsChild) {
             Role::Cancelled
@@ -145,8 +127,6 @@ impl Session {
         if state != wait::child::RUNNING {
             self.children.running.retain(|child| child.0.to_be_bytes() != key);
         }
-        let is_in_doubt = ErrorKind::of_child(state).is_some_and(ErrorKind::is_in_doubt);
-        self.children.has_doubt |= is_in_doubt && self.plan.cancel != Cancel::Shielded;
     }
 
     /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.

@@ -76,9 +76,6 @@ impl Session {
 
         lineage.declared_at.take_if(|_| broken!(DetachedSeesNewest));
         lineage.caused_at.take_if(|_| broken!(GuardNotInherited));
-        if launch != Launch::Plain {
-            self.check_lane_version()?;
-        }
 
         let request = Request { queuing, ..self.request_for(callee, &input, launch, lineage) };
         let root = match key {
@@ -150,7 +147,7 @@ impl Session {
         key: Vec<u8>,
         mut request: Request<Value>,
     ) -> Result<InstanceId, Unanswered> {
-        let now_ns = self.time_for_new_records("spawned calls have keys")?;
+        let now_ns = self.sequencer_time_ns()?;
         let root = ids::root(&request.function.with_namespace(), &key);
         request.provenance.key = key;
         self.attempt.spawn_with_key(root, request, now_ns).await?;

@@ -159,7 +159,7 @@ impl Session {
             || !self.tree.may_wait.get()
             || may_be_sent && !broken!(CancelSendsAgain)
             || broken!(CancelAtAnyEffect);
-        if can_be_told && self.calls.base.has_lineages() && self.is_to_be_told().await? {
+        if can_be_told && self.is_to_be_told().await? {
             return Ok(Decision::GiveUp(cancelled(may_be_sent)));
         }
         // The side effect has reached the limits of its function, and the cancel is not for it.
@@ -170,7 +170,7 @@ impl Session {
             return Ok(Decision::Send);
         }
 
-        let now_ns = self.time_for_new_records("side effects have limits")?;
+        let now_ns = self.sequencer_time_ns()?;
         let error =
             self.plan.slot.and_then(|slot| self.tree.journals.borrow_mut().take_try_error(slot));
         Ok(if now_ns >= limits.end_ns(tries) {

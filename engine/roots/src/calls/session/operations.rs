@@ -137,7 +137,6 @@ impl Session {
             Ok(keys) => keys,
             Err(error) => return Ok(self.refuse(id, Refusal::NotAllowed, &error.to_string())?),
         };
-        self.check_lane_version()?;
         self.calls.base.metrics.reads_total.fetch_add(keys.len() as u64, Ordering::Relaxed);
 
         let progress_before = self.attempt.progress();
@@ -185,7 +184,6 @@ impl Session {
         after: Option<Value>,
     ) -> Result<(), Unanswered> {
         let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
-        self.check_lane_version()?;
 
         let after = after.map(|after| after.bytes());
         let (calls, tree, after) = (&self.calls, &self.tree, after.as_deref());
@@ -280,7 +278,6 @@ impl Session {
         match secrets::open(&calls.base, namespace, name, sealed.as_deref()) {
             Ok(value) => {
                 if let Some(sealed) = sealed
-                    && calls.base.has_lineages()
                     && !broken!(SecretNotKept)
                 {
                     self.worker.journal(|recorder| recorder.note_secret(name, sealed));

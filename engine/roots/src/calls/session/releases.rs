@@ -1,6 +1,6 @@
 //! What a session does because its program has several versions.
 
-use halfmoon_channel::{Cause, Outcome as Answer, cause_in_words, is_unfit_input};
+use halfmoon_channel::{Cause, Outcome as Answer, is_unfit_input};
 use halfmoon_host::WorkerLost;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::Fault;
@@ -45,14 +45,6 @@ impl Session {
             self.plan.function.name
         );
         Err(Fault::OtherCall(why.into()).into())
-    }
-
-    /// Finds out why the function asks for another attempt, if its SDK is too old to say that.
-    pub(super) fn find_cause_in_words(&mut self, why: &str) {
-        if self.cause.is_none() || broken!(WordsDecide) {
-            let unknown_name = self.worker.unknown_name.take();
-            self.note_cause(cause_in_words(why, unknown_name.as_deref()));
-        }
     }
 
     /// Whether a value or a name is refused in a call that cannot wait for a repair, because nothing of it is

@@ -8,7 +8,6 @@ use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::payload::{Entry, Question};
 use halfmoon_protocol::{Fault, Object, Ops as _, Stop, TableSpec, external, guarded};
-use halfmoon_wire::version::QUESTIONS;
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag};
 
 use super::answers::in_words;
@@ -49,8 +48,7 @@ impl Session {
         let in_journal = self.worker.journal(|recorder| recorder.is_in_transaction());
         let is_in_transaction = in_journal.unwrap_or_else(|| self.attempt.has_open_transaction());
         let (key, has_starts) = (self.next_key.as_deref(), in_journal.is_some());
-        let now = self.asking.question(operation, key, is_in_transaction, has_starts);
-        let Some(now) = now.filter(|_| self.calls.base.log.lane_version() >= QUESTIONS) else {
+        let Some(now) = self.asking.question(operation, key, is_in_transaction, has_starts) else {
             return Ok(());
         };
 

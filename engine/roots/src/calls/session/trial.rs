@@ -142,7 +142,8 @@ impl<'a> Trial<'a> {
         // Calls that run must not hold a trial up.
         let request = WorkerRequest { concurrency: 0, ..worker_request(&plan) };
         let worker = Rc::clone(&base.host).acquire(request).await.map_err(|error| {
-            let is_of_program = matches!(error, AcquireError::DoesNotStart(_));
+            let is_of_program =
+                matches!(error, AcquireError::DoesNotStart(_) | AcquireError::Outdated { .. });
             (if is_of_program { Obstacle::Differs } else { Obstacle::Outage })(error.to_string())
         })?;
         worker.invoke(&Invocation {

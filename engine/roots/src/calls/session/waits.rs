@@ -10,7 +10,6 @@ use halfmoon_protocol::wait::Wait;
 use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::broken;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
-use halfmoon_wire::version::{REPAIRS, TIMERS};
 use halfmoon_wire::wait::{Failures, Request, Timer, Until, child};
 
 use super::callees::cut_text;
@@ -79,11 +78,9 @@ impl Session {
         }
         self.check_is_root()?;
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
-        self.time_for_new_records("functions have rounds")?;
         self.check_replayed()?;
 
-        let can_be_told = self.calls.base.log.lane_version() >= REPAIRS && !broken!(RoundNotTold);
-        if self.attempt.is_told_at_end_of_round(can_be_told).await? {
+        if !broken!(RoundNotTold) && self.attempt.is_told_at_end_of_round().await? {
             return Ok(self.refuse(id, Refusal::Cancelled, child::CANCELLED)?);
         }
         let is_last_round = self.attempt.reach_end_of_round().await?;
@@ -98,25 +95,9 @@ impl Session {
         Err(stop.into())
     }
 
-    /// The time of the sequencer's clock. Ends the attempt as an outage unless all nodes can read what lane
-    /// version 8 has brought. `what` needs that.
-    pub(super) fn time_for_new_records(&self, what: &str) -> Result<u64, Unanswered> {
-        let base = &self.calls.base;
-        base.log.sequencer_time_ns().filter(|_| base.has_lineages()).ok_or_else(|| {
-            Unanswered::Attempt(AttemptLost::Outage(format!(
-                "{what} once all nodes speak lane version 8"
-            )))
-        })
-    }
-
-    /// Ends the attempt as an outage unless all nodes can read the records of waits, children and scans.
-    pub(super) fn check_lane_version(&self) -> Result<(), Unanswered> {
-        self.sequencer_time_ns().map(drop)
-    }
-
-    fn sequencer_time_ns(&self) -> Result<u64, Unanswered> {
-        let why =
-            "no function waits, scans or reads many objects until all nodes speak lane version 7";
+    /// The time of the sequencer's clock. Ends the attempt as an outage if this engine has not heard it yet.
+    pub(super) fn sequencer_time_ns(&self) -> Result<u64, Unanswered> {
+        let why = "the sequencer has not told its time yet";
         let outage = || Unanswered::Attempt(AttemptLost::Outage(why.to_owned()));
         self.calls.base.log.sequencer_time_ns().ok_or_else(outage)
     }
@@ -152,10 +133,11 @@ impl Session {
             }
         }
         let Request { deadline_ns, length_ns, .. } = request;
-        let has_timers = self.calls.base.log.lane_version() >= TIMERS;
-        let timer = deadline_ns.zip(length_ns).filter(|_| has_timers);
-        let timer =
-            timer.map(|(named_ns, left_ns)| Timer { named_ns, until_ns: named_ns, left_ns });
+        let timer = deadline_ns.zip(length_ns).map(|(named_ns, left_ns)| Timer {
+            named_ns,
+            until_ns: named_ns,
+            left_ns,
+        });
         Ok(Some(Wait { conditions, deadline_ns, timer }))
     }
 

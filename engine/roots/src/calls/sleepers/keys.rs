@@ -4,14 +4,8 @@ use halfmoon_client::RangePage;
 pub(super) use halfmoon_wire::scan::end_of;
 use halfmoon_wire::wait;
 
-use crate::base::Base;
 use crate::base::ops::OpsError;
 use crate::calls::Calls;
-
-/// Whether all storage nodes can list keys. The sequencer tells its time from the same lane version on.
-pub(crate) fn can_be_listed(base: &Base) -> bool {
-    base.log.sequencer_time_ns().is_some()
-}
 
 /// Lists the first keys from `from` on and before `end`, as they are when this returns. `from` is before
 /// `end`.

@@ -10,7 +10,6 @@ use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Fault, Mode, Object, force, watch};
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Cancellation, Image, Rest};
 use halfmoon_wire::{InstanceId, broken};
 
@@ -194,9 +193,7 @@ async fn try_resume(
         Choice::Recorded => Some(false),
         Choice::CurrentWithOtherInputs => Some(true),
     };
-    // Before that lane version, no image has inputs to compare.
-    let accepts_inputs =
-        choice == Some(Choice::CurrentWithOtherInputs) && base.log.lane_version() >= REPAIRS;
+    let accepts_inputs = choice == Some(Choice::CurrentWithOtherInputs);
     let mut resumed = Resumed::Yes;
     if current == Some(true) {
         let _alone = calls.sleepers.reading.lock().await;

@@ -119,14 +119,13 @@ pub(crate) fn counts(calls: &Calls) -> Suspended {
 /// mean that all calls have ended.
 pub(crate) fn total(calls: &Calls) -> u64 {
     let Suspended { waiting, retrying, parked, counted, .. } = counts(calls);
-    let is_counting = !counted && keys::can_be_listed(&calls.base);
-    (waiting + retrying + parked).max(is_counting.into())
+    (waiting + retrying + parked).max((!counted).into())
 }
 
 /// The suspended roots that pass a filter: one more than its limit, if there are that many. Parked roots are
 /// chosen first, and within a function those that are due first.
 pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<ListedRoot>, Halt> {
-    if let Some(ids) = filter.ids.as_ref().filter(|_| keys::can_be_listed(&calls.base)) {
+    if let Some(ids) = &filter.ids {
         return list_by_ids(calls, filter, ids).await;
     }
 
@@ -220,7 +219,7 @@ pub(super) async fn choose(
 
 /// The queues of the roots in one state that may pass a filter.
 pub(super) fn wanted_queues(base: &Base, filter: &Filter, state: wait::State) -> BTreeSet<Queue> {
-    if !filter.states.contains(&listed_state(state)) || !keys::can_be_listed(base) {
+    if !filter.states.contains(&listed_state(state)) {
         return BTreeSet::new();
     }
     let registry = base.registry.borrow();

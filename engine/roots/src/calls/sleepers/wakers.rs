@@ -18,7 +18,7 @@ use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use super::deferral::MOVE_WITHIN_NS;
-use super::keys::{can_be_listed, end_of, list, list_patiently};
+use super::keys::{end_of, list, list_patiently};
 use super::pages::{Page, Topic, Trust};
 use super::{callers, census, corrections, entries};
 use crate::base::look::{is_long, strip};
@@ -91,10 +91,6 @@ fn follow_correction(calls: &Calls, followed_ns: &mut Option<u64>) {
 
 /// Finds the queues that had roots before this engine started, and then counts the roots.
 async fn survey(calls: Rc<Calls>) {
-    while !can_be_listed(&calls.base) {
-        calls.base.executor.sleep(LOOK_EVERY_NS).await;
-    }
-
     let sleepers = &calls.sleepers;
     sleepers.pages.borrow_mut().of(Topic::Marks);
     sleepers.changed.notify();
@@ -302,8 +298,8 @@ async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
 }
 
 /// Wakes the root that watches by this key, if it was suspended before the position `marked`. If its function
-/// has no room, or has ready roots, it becomes ready (V3 in the protocols). Returns false if that is not
-/// possible yet, because some node does not know such roots.
+/// has no room, or has ready roots, it becomes ready (V3 in the protocols).  Returns whether the root is
+/// told.
 async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<bool, Halt> {
     let (look, Some(root)) = (Look::new(&calls.base), wait::watcher(key)) else { return Ok(true) };
     let Some(mut asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
@@ -319,7 +315,7 @@ async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<b
         return look.wake(&calls.base, asleep, Reason::Changed).await.map(|_| true);
     }
 
-    if !calls.base.has_lineages() || broken!(MarkWaitsForRoom) {
+    if broken!(MarkWaitsForRoom) {
         return Ok(false);
     }
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
@@ -392,7 +388,7 @@ pub(crate) fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) 
         None => image.init.version = Version::NONE.0,
     }
     // The call was still decided on when it was started (N4 in the protocols).
-    if base.has_lineages() && !broken!(GuardNotInherited) {
+    if !broken!(GuardNotInherited) {
         image.init.lineage.caused_at.get_or_insert(image.declared_at);
     }
     (image.declared_at, image.chosen_version) = (at, None);

@@ -7,12 +7,11 @@ use futures_util::future::join_all;
 use halfmoon_api::objects::Object;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, external, outside};
-use halfmoon_wire::version::OUTSIDE_WRITES;
-use halfmoon_wire::{SeqNum, Shortage, broken, payload};
+use halfmoon_wire::{SeqNum, Shortage, WriteRank, broken, payload};
 
 use super::{Dropped, Left, WAIT_MAX_NS, check_owner, table_at};
 use crate::base::growth::Growth;
-use crate::base::ops::{Halt, batch_ops, describe};
+use crate::base::ops::{EngineOps, Halt, batch_ops, describe};
 use crate::base::{Base, Fullness, NotDone};
 use crate::tables::releasing;
 use crate::tables::scans::{self, Scans};
@@ -25,21 +24,33 @@ const TOMBSTONES_MAX: usize = 256;
 /// How often writes that wait for room look again, in ns.
 const LOOK_EVERY_NS: u64 = 2_000_000;
 
+/// How often objects are looked at while others write them. A loser usually finds that they exist.
+const TRIES_MAX: u32 = 64;
+
 type Write = (payload::Object, Option<Value>);
 
+/// What a write does with an object that exists.
+#[derive(Clone, Copy)]
+pub(super) enum Existing {
+    Replaced,
+    Kept,
+}
+
+/// Returns a position after the writes, and the number of objects that have kept another value.
 pub(super) async fn write(
     base: &Rc<Base>,
     name: &str,
     objects: Vec<Object>,
-) -> Result<SeqNum, NotDone> {
+    existing: Existing,
+) -> Result<(SeqNum, u64), NotDone> {
     let declared = table_at(base, name, base.log.applied())?;
     // One write may be the repair that lets a call go on.
     if let Some(value) = objects.iter().find_map(|object| object.value.as_ref()) {
         let growth = if objects.len() == 1 { Growth::New(value.len()) } else { Growth::Bulk };
         base.check_room(growth).map_err(NotDone::Busy)?;
     }
-    write_all(base, &declared, objects).await?;
-    Ok(base.log.applied())
+    let kept = write_all(base, &declared, objects, existing).await?;
+    Ok((base.log.applied(), kept))
 }
 
 /// Deletes the first objects after a key. If they are the last ones, it removes the table.
@@ -60,7 +71,7 @@ pub(super) async fn drop_some(
 
     let deleted = page.keys.len() as u64;
     let objects = page.keys.into_iter().map(|key| Object { key, value: None }).collect();
-    write_all(base, &declared, objects).await?;
+    write_all(base, &declared, objects, Existing::Replaced).await?;
 
     let left = match page.next {
         Some(key) => Left::After(key),
@@ -77,13 +88,8 @@ async fn write_all(
     base: &Rc<Base>,
     declared: &TableSpec,
     objects: Vec<Object>,
-) -> Result<(), NotDone> {
-    if !base.log.is_version_active(OUTSIDE_WRITES) {
-        return Err(NotDone::Unavailable(format!(
-            "tables are written from outside only once all nodes speak lane version {OUTSIDE_WRITES}"
-        )));
-    }
-
+    existing: Existing,
+) -> Result<u64, NotDone> {
     // Of several writes to a key, the last one counts.
     let mut last = BTreeMap::new();
     last.extend(objects.into_iter().map(|Object { key, value }| (key, value)));
@@ -97,6 +103,7 @@ async fn write_all(
         checked.map_err(NotDone::refused)?;
     }
 
+    let mut kept = 0;
     for (index, some) in writes.chunks(AT_ONCE_MAX).enumerate() {
         match wait_while(base, || shortage(base, declared, some)).await {
             Err(NotDone::Busy(why)) if index > 0 => return Err(NotDone::Unsure(why)),
@@ -106,12 +113,18 @@ async fn write_all(
         let held = base.hold(base.log.applied());
         let table = as_logged(base, declared, held.get());
         let parts = some.chunks(outside::writes_max(&table));
-        let results = join_all(parts.map(|part| write_part(base, &table, part, held.get()))).await;
-        if let Some(stop) = results.into_iter().find_map(Result::err) {
-            return Err(NotDone::Unsure(describe(&stop)));
+        let write = async |part| match existing {
+            Existing::Replaced => {
+                write_part(base, &table, part, held.get()).await.map(|()| Some(0))
+            }
+            Existing::Kept => add_part(base, &table, part).await,
+        };
+        for result in join_all(parts.map(write)).await {
+            let busy = || NotDone::Unsure("others keep changing these objects".to_owned());
+            kept += result.map_err(|stop| NotDone::Unsure(describe(&stop)))?.ok_or_else(busy)?;
         }
     }
-    Ok(())
+    Ok(kept)
 }
 
 /// A table as it is logged for a root that begins at `at`.
@@ -169,7 +182,41 @@ async fn write_part(
     at: SeqNum,
 ) -> Result<(), Halt> {
     let ops = batch_ops(base, 0);
-    let Some(rank) = outside::begin_writes(&ops, table, writes, at).await? else { return Ok(()) };
+    put_cells(&ops, writes, outside::begin_writes(&ops, table, writes, at).await?).await
+}
+
+/// Writes those of these objects that do not exist (D4 in the protocols). Returns how many of the others have
+/// another value. `None`: each try has met a change.
+async fn add_part(
+    base: &Rc<Base>,
+    table: &TableSpec,
+    writes: &[Write],
+) -> Result<Option<u64>, Halt> {
+    let ops = batch_ops(base, 0);
+    for _ in 0..TRIES_MAX {
+        let (at, mut new, mut kept) = (base.log.applied(), Vec::new(), 0);
+        let reads = writes.iter().map(|(object, _)| outside::read(&ops, table, object, at));
+        for (found, write) in join_all(reads).await.into_iter().zip(writes) {
+            match found? {
+                Some(found) => {
+                    kept += u64::from(Some(found.bytes()) != write.1.as_ref().map(Value::bytes))
+                }
+                None => new.push(write.clone()),
+            }
+        }
+        if new.is_empty() {
+            return Ok(Some(kept));
+        }
+        let at = if broken!(ImportOverwrites) { SeqNum::MAX } else { at };
+        if let Some(rank) = outside::begin_unless_changed(&ops, table, &new, at).await? {
+            return put_cells(&ops, &new, rank).await.map(|()| Some(kept));
+        }
+    }
+    Ok(None)
+}
+
+async fn put_cells(ops: &EngineOps, writes: &[Write], rank: Option<WriteRank>) -> Result<(), Halt> {
+    let Some(rank) = rank else { return Ok(()) };
 
     let puts = writes.iter().map(|(object, value)| ops.put_cell(object, rank, value.as_ref()));
     join_all(puts).await.into_iter().collect::<Result<(), _>>().map_err(Stop::Ops)

@@ -11,7 +11,6 @@ use halfmoon_protocol::Ops as _;
 use halfmoon_protocol::ops::{Append, Object};
 use halfmoon_protocol::switching::change;
 use halfmoon_wire::transition::{Phase, Reached};
-use halfmoon_wire::version::SWITCHING;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum, WriteRank, loads, tag};
 
 use super::choose::{ComparedCosts, MissedSavings, towards_other};
@@ -63,10 +62,9 @@ pub(super) fn report_loads(base: &Rc<Base>, switches: &Switches) {
 
     let is_by_system =
         |table: &str| table_state(base, table).as_ref().is_some_and(TableState::is_by_system);
-    let is_active = |version| base.log.is_version_active(version);
-    let loads = meter.loads_to_report(me, now_ns, is_active, is_by_system);
+    let loads = meter.loads_to_report(me, now_ns, is_by_system);
     let needs_probe = meter.is_cell_cost_old(now_ns) && !meter.chooses_for(me).is_empty();
-    if loads.is_empty() && !needs_probe || !base.log.is_version_active(SWITCHING) {
+    if loads.is_empty() && !needs_probe {
         return;
     }
 

@@ -7,8 +7,7 @@
 use std::rc::Rc;
 
 use halfmoon_protocol::switching::{change, is_drained, may_empty};
-use halfmoon_wire::transition::{Phase, Progress, Reached};
-use halfmoon_wire::version::SWITCH_PROGRESS;
+use halfmoon_wire::transition::{Phase, Progress, Reached, Transition};
 
 use super::batch::{Batches, OBJECTS_MAX, TRIES_MAX};
 use super::keys::{Keys, Places};
@@ -51,11 +50,8 @@ fn obstacle(base: &Base, state: &TableState) -> Option<&'static str> {
         let is_drained = is_drained(state.since, safe_point, first_begun);
         return (!is_drained).then_some("invocations from before the switch have not ended");
     }
-    if !may_empty(state.since, safe_point, first_begun) {
-        return Some("invocations from before the end of the switch have not ended");
-    }
-    // In the next switch, an earlier release would take an emptied place for a deletion.
-    (!base.log.is_version_active(SWITCH_PROGRESS)).then_some("some nodes run an older release")
+    let may_empty = may_empty(state.since, safe_point, first_begun);
+    (!may_empty).then_some("invocations from before the end of the switch have not ended")
 }
 
 /// What the next batch of a table in this phase has to wait for, if anything.
@@ -160,12 +156,7 @@ async fn record(
     progress: Progress,
 ) -> Result<bool, Halt> {
     let Some(state) = own_state(base, table, phase) else { return Ok(false) };
-    let (upto, mut next) = (state.upto, state.change_by(base));
-    // Without the progress, the record still shows to other engines that this one is at work.
-    if base.log.is_version_active(SWITCH_PROGRESS) {
-        next.progress = progress;
-    }
-    change(&base.ops(), upto, &next).await
+    change(&base.ops(), state.upto, &Transition { progress, ..state.change_by(base) }).await
 }
 
 /// Records the end of a pass. That ends the switch, if the pass was a conversion.

@@ -6,7 +6,6 @@ use halfmoon_api::tables::{SwitchStep, Table};
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_wire::payload::{Entry, Stored};
 use halfmoon_wire::transition::{Progress, Reached};
-use halfmoon_wire::version::SWITCH_PROGRESS;
 use halfmoon_wire::{InstanceId, Origin, RecordKind, RecordRef, WriteRank, tag};
 
 use super::table_state::PhaseSince;
@@ -38,10 +37,9 @@ fn objects() -> Values {
 }
 
 impl TestEngine {
-    /// An engine in a cluster of this lane version, whose table has all objects in its cells.
-    fn with_cells(manifest: &[u8], version: u16) -> Self {
+    /// An engine whose table has all objects in its cells.
+    fn with_cells(manifest: &[u8]) -> Self {
         let mut world = World::new();
-        world.set_version(version);
         let rank = WriteRank { cursor: SeqNum(1), counter: 0, instance: InstanceId(1) };
         let cell = |(key, value)| ((TABLE.to_owned(), key), (rank, Some(value)));
         for node in 0..3 {
@@ -49,9 +47,7 @@ impl TestEngine {
         }
 
         let host = Scripted(|_: &_, _| unreachable!("no function runs"));
-        let mut engine = Self::new(world, Rc::new(host), manifest);
-        engine.run_until("the version", |engine| engine.inner.base.log.is_version_active(version));
-        engine
+        Self::new(world, Rc::new(host), manifest)
     }
 
     /// Runs rounds until `is_done` holds. The safe point follows the log, as far as the engine lets it.
@@ -143,7 +139,7 @@ fn beginning(phase: Phase, switcher: (NodeId, Incarnation)) -> Transition {
 
 #[test]
 fn a_switch_moves_all_objects_and_empties_their_old_place() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     engine.set_policy(LoggingPolicy::Read);
     engine.settle("halfmoon-read");
     assert_eq!((engine.in_log(), engine.in_cells()), (objects(), Values::new()));
@@ -156,7 +152,7 @@ fn a_switch_moves_all_objects_and_empties_their_old_place() {
 
 #[test]
 fn a_table_is_switched_back_while_its_old_place_is_emptied() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     engine.set_policy(LoggingPolicy::Read);
     engine.run_until("the first empty cells", |engine| engine.in_cells().len() < objects().len());
     engine.set_policy(LoggingPolicy::Write);
@@ -168,7 +164,7 @@ fn a_table_is_switched_back_while_its_old_place_is_emptied() {
 
 #[test]
 fn a_switch_that_is_given_up_removes_its_copies() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     engine.set_policy(LoggingPolicy::Read);
     engine.run_until("the first copies", |engine| !engine.in_log().is_empty());
     engine.set_policy(LoggingPolicy::Write);
@@ -180,7 +176,7 @@ fn a_switch_that_is_given_up_removes_its_copies() {
 
 #[test]
 fn on_slow_links_a_switch_works_in_batches_and_shows_its_progress() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     // Each round is a millisecond. One object after another would take longer than the test waits.
     (0..3).for_each(|node| engine.world.node(node).slow = 200);
     engine.set_policy(LoggingPolicy::Read);
@@ -200,7 +196,7 @@ fn on_slow_links_a_switch_works_in_batches_and_shows_its_progress() {
 
 #[test]
 fn an_interrupted_switch_goes_on_from_its_progress() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     let progress = Progress { objects: 400, reached: Reached::Key(key(399)) };
     let before_restore = (ENGINE, Incarnation(INCARNATION.0 + 1));
     engine.put_change(&Transition { progress, ..beginning(Phase::ToRead, before_restore) });
@@ -211,7 +207,7 @@ fn an_interrupted_switch_goes_on_from_its_progress() {
 
 #[test]
 fn a_switch_is_only_taken_over_from_an_engine_that_makes_no_progress() {
-    let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+    let mut engine = TestEngine::with_cells(MANIFEST);
     engine.put_change(&beginning(Phase::ToRead, OTHER));
     for objects in 1..=3 {
         engine.run_for(100);
@@ -236,14 +232,8 @@ fn what_an_earlier_release_has_left_is_removed_after_the_upgrade() {
     let transactional =
         br#"{"functions":[{"name":"f"}],"tables":[{"name":"t","transactional":true}]}"#;
     for manifest in [MANIFEST, transactional] {
-        let mut engine = TestEngine::with_cells(manifest, SWITCH_PROGRESS - 1);
+        let mut engine = TestEngine::with_cells(manifest);
         engine.put_change(&beginning(Phase::Read, (ENGINE, INCARNATION)));
-        engine.run_for(1000);
-        let waits_for = engine.shown().progress.unwrap().waits_for;
-        assert_eq!(waits_for.unwrap(), "some nodes run an older release");
-        assert_eq!(engine.in_cells(), objects());
-
-        engine.world.set_version(SWITCH_PROGRESS);
         engine.settle("halfmoon-read");
         assert_eq!(engine.in_cells(), Values::new());
     }
@@ -252,7 +242,7 @@ fn what_an_earlier_release_has_left_is_removed_after_the_upgrade() {
 #[test]
 fn the_system_does_not_switch_a_table_whose_copy_costs_more_than_was_to_be_saved() {
     for (objects_max, is_switched) in [(OBJECTS / 2, false), (OBJECTS * 2, true)] {
-        let mut engine = TestEngine::with_cells(MANIFEST, SWITCH_PROGRESS);
+        let mut engine = TestEngine::with_cells(MANIFEST);
         engine.set_policy(LoggingPolicy::Auto);
 
         let from = PhaseSince { phase: Phase::Write, since: SeqNum::ZERO };

@@ -43,7 +43,7 @@ fn a_damaged_value_is_left_out_only_if_nothing_names_it_and_always_if_a_source_h
         fixture.copy.has_log = true;
         fixture.copy.note_log_start(SeqNum(log_start), fixture.now);
         for (source, folded) in fixture.sources.values_mut().zip([of_holder, of_other]) {
-            (source.folded, source.version) = (folded, REPAIRS);
+            (source.folded, source.can_confirm) = (folded, true);
             [0, 2].into_iter().for_each(|key| source.put_value(key));
             if folded > 0 {
                 let base =

@@ -15,7 +15,7 @@ fn a_copy_never_gets_an_older_cell_than_a_quorum_had_and_ends_if_the_newest_is_i
         let states = [1, 5, 25].map(|digit| STATES[case / digit % 5]);
         let mut fixture = Fixture::with_replaced(&[1, 2], &[3][..case / 125 % 2]);
         for (source, (cursor, is_damaged)) in fixture.sources.values_mut().zip(states) {
-            source.version = if case < 250 { REPAIRS } else { 0 };
+            source.can_confirm = case < 250;
             [0, 2].into_iter().for_each(|key| source.put_cell(key, 1));
             if cursor > 0 {
                 source.put_cell(1, cursor);
@@ -49,7 +49,7 @@ fn a_copy_never_gets_an_older_cell_than_a_quorum_had_and_ends_if_the_newest_is_i
 fn sources_fill_the_holes_of_each_other() {
     let mut fixture = Fixture::new(&[1, 2]);
     for (index, source) in fixture.sources.values_mut().enumerate() {
-        source.version = REPAIRS;
+        source.can_confirm = true;
         (0..9).for_each(|key| source.put_value(key));
         source.stored.clone().keys().skip(index).step_by(2).for_each(|key| source.damage(key));
     }
@@ -84,7 +84,7 @@ fn bases_come_from_one_source_if_the_log_has_all_that_it_has_not_folded_but_cell
                 .stored
                 .insert(key::base(ObjectKey { table: "t", key: b"k" }).to_vec(), base.encode());
             source.put_cell(u8::try_from(folded).unwrap(), 1);
-            (source.folded, source.version) = (folded, REPAIRS);
+            (source.folded, source.can_confirm) = (folded, true);
         }
         fixture.source(1).holes.push(Hole::of_range(start, end));
         fixture.copy.note_log_start(SeqNum(log_start), fixture.now);

@@ -27,7 +27,7 @@ impl Model {
     fn new(seed: u64) -> Self {
         let mut fixture = Fixture::new();
         let (role, node, incarnation) = (Role::Engine, NodeId(2), Incarnation(1));
-        fixture.lanes.add(request_id().lane, Hello { cluster: 1, role, node, incarnation }, 0);
+        fixture.lanes.add(request_id().lane, Hello { cluster: 1, role, node, incarnation });
         fixture.calls.borrow_mut().held_writes = Some(Vec::new());
         Self {
             fixture,

@@ -17,8 +17,7 @@ use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::{ANSWER_WITHIN, Spreading};
 
-/// A program that reads more gets no wait. Before lane version 8, a call with over 4 MiB of answers cannot
-/// wait.
+/// A program that reads more than this for each piece of a journal gets no wait.
 const READ_WITH_WAIT_MAX_BYTES: usize = 3 << 20;
 /// Pause between two programs.
 const PAUSE: Duration = Duration::from_millis(60);
@@ -76,7 +75,7 @@ impl<'a> Client<'a> {
     /// Runs programs until the faults are over.
     pub(super) fn run(&mut self) -> anyhow::Result<()> {
         while !self.stage.is_over() {
-            if self.account.client == 0 && self.programs.begins_with.knows_waits() {
+            if self.account.client == 0 {
                 self.reuse_key()?;
             } else if self.dice.one_in(5) {
                 let ops = self.dice.reads();
@@ -87,7 +86,7 @@ impl<'a> Client<'a> {
                 if self.dice.one_in(3) {
                     self.dice.add_changes(&mut ops, self.programs.is_all_current);
                 }
-                let may_wait = self.programs.has_waits(self.account.namespace);
+                let may_wait = Programs::has_waits(self.account.namespace);
                 if self.programs.is_all_current && self.dice.one_in(2) {
                     let fits =
                         lock(&self.account.ledger).bytes_read_by(&ops) <= READ_WITH_WAIT_MAX_BYTES;
@@ -96,10 +95,8 @@ impl<'a> Client<'a> {
                 if may_wait {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);
-                    let times =
-                        if self.programs.begins_with.knows_queues() { PIECES_MAX } else { 1 };
                     if lock(&self.account.ledger).bytes_read_by(&with_wait)
-                        <= times * READ_WITH_WAIT_MAX_BYTES
+                        <= PIECES_MAX * READ_WITH_WAIT_MAX_BYTES
                     {
                         ops = with_wait;
                     }
@@ -115,7 +112,7 @@ impl<'a> Client<'a> {
     pub(super) fn do_everything(&mut self) -> anyhow::Result<()> {
         let (share, shares) = (self.account.client as usize, super::CLIENTS as usize);
         let mut lists = self.dice.everything();
-        if self.programs.has_waits(self.account.namespace) {
+        if Programs::has_waits(self.account.namespace) {
             lists.push(vec![Op::Sleep(500), Op::Promise(500)]);
         }
         let mut lists = lists.into_iter().skip(share).step_by(shares);

@@ -53,7 +53,7 @@ impl<'a> Operator<'a> {
     pub(super) fn deploy(&self, namespace: &str) -> anyhow::Result<()> {
         let version = self.stage.now().as_nanos().to_le_bytes();
         let mut binary = [&self.programs.functions[..], &version].concat();
-        if !self.programs.has_waits(namespace) {
+        if !Programs::has_waits(namespace) {
             binary[self.programs.waits_at] = b'0';
         }
 

@@ -25,8 +25,8 @@ use anyhow::Context as _;
 use halfmoon_api::Request;
 use halfmoon_programs::orders::{CENTS, Step};
 
+use super::Programs;
 use super::draw::Dice;
-use super::{Programs, Release};
 use crate::chaos::driver::Driver;
 use crate::chaos::net;
 use crate::chaos::plan::Random;
@@ -85,7 +85,6 @@ impl Outside {
         functions: &Path,
         bundle: Option<&Path>,
         lasting: Duration,
-        begins_with: Release,
     ) -> anyhow::Result<Self> {
         must_run(Command::new("ip").args(["link", "set", "lo", "up"]))?;
         let mut database = postgres::Server::start().context("PostgreSQL is not installed")?;
@@ -95,8 +94,7 @@ impl Outside {
         database.sql("create table bookings (name text not null, cents bigint not null)");
 
         let calendar = Calendar::new(lasting)?;
-        let mut variables = vec![calendar.variable()];
-        variables.extend((begins_with == Release::Current).then(|| "KINDS=1".to_owned()));
+        let variables = vec![calendar.variable()];
         let mut shops = vec![Shop::new("rust", functions, variables, RUST_RELEASE_EVERY)?];
         if let Some(bundle) = bundle {
             shops.push(Shop::new("python", bundle, Vec::new(), PYTHON_RELEASE_EVERY)?);
@@ -132,19 +130,15 @@ impl Outside {
     /// Places and pays orders, and makes releases, until the faults are over.
     pub(super) fn run(&self, programs: &Programs, stage: &Stage) {
         std::thread::scope(|scope| {
-            if programs.begins_with.knows_queues() {
-                let dice = Dice(Random(programs.seed.rotate_left(32)));
-                scope.spawn(|| stage.note(self.sagas.run(programs, stage, dice)));
-                scope.spawn(|| self.bank.shop.keep_releasing(programs, stage));
-                let dice = Dice(Random(programs.seed.rotate_left(24)));
-                scope.spawn(|| stage.note(self.bank.run(programs, stage, dice)));
-            }
+            let dice = Dice(Random(programs.seed.rotate_left(32)));
+            scope.spawn(|| stage.note(self.sagas.run(programs, stage, dice)));
+            scope.spawn(|| self.bank.shop.keep_releasing(programs, stage));
+            let dice = Dice(Random(programs.seed.rotate_left(24)));
+            scope.spawn(|| stage.note(self.bank.run(programs, stage, dice)));
             for (index, shop) in (1..).zip(&self.shops) {
                 let dice = Dice(Random(programs.seed ^ (index << 40)));
                 scope.spawn(move || stage.note(shop.trade(programs, stage, dice)));
-                if programs.begins_with.knows_queues() {
-                    scope.spawn(|| shop.keep_releasing(programs, stage));
-                }
+                scope.spawn(|| shop.keep_releasing(programs, stage));
             }
         });
     }
@@ -162,7 +156,7 @@ impl Outside {
     ) -> anyhow::Result<()> {
         for shop in &self.shops {
             for order in shop.orders().iter().filter(|order| !paid.contains(&order.name)) {
-                sender::deliver(stage, restored, shop.namespace, &order.name, false)?;
+                sender::deliver(stage, restored, shop.namespace, &order.name)?;
             }
         }
         self.calendar.check_none_twice(stage, restored)

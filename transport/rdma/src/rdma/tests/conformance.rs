@@ -23,22 +23,15 @@ mod on_stand_in {
     use super::*;
     use crate::stand_in::{Profile, StandIn};
 
-    /// The transports of a test speak these versions in turn.
-    fn on(machine: StandIn, versions: &[Version]) -> impl FnMut() -> Site<Rdma> {
-        let mut versions = versions.iter().cycle();
-        sites("127.0.0.1", move |reactor| Rdma {
-            version: *versions.next().unwrap(),
-            ..machine.transport(reactor, Choice::Auto)
-        })
+    fn on(machine: StandIn) -> impl FnMut() -> Site<Rdma> {
+        sites("127.0.0.1", move |reactor| machine.transport(reactor, Choice::Auto))
     }
 
     macro_rules! profiles {
         ($($name:ident: $profile:ident),*) => {
             $(mod $name {
                 use super::*;
-                halfmoon_transport::conformance_tests!(
-                    on(StandIn::new(Profile::$profile), &[Version::Immediates])
-                );
+                halfmoon_transport::conformance_tests!(on(StandIn::new(Profile::$profile)));
             })*
         };
     }
@@ -46,26 +39,12 @@ mod on_stand_in {
     // Without a real adapter, the tests above have the profile `BNXT`.
     profiles!(mlx5: MLX5, ipoib: MLX5_IPOIB, mlx4: MLX4_INFINIBAND, irdma: IRDMA, mana: MANA);
 
-    mod with_an_older_peer {
-        use super::*;
-
-        fn in_order() -> StandIn {
-            let machine = StandIn::new(Profile::MLX5);
-            machine.show_writes_in_order();
-            machine
-        }
-
-        halfmoon_transport::conformance_tests!(on(
-            in_order(),
-            &[Version::Notes, Version::Immediates]
-        ));
-    }
-
-    /// An older peer writes the extent as any other word.
     #[test]
-    #[should_panic = "the message came before the write"]
     fn without_published_words_a_reader_gets_stale_bytes() {
-        let world = on(StandIn::new(Profile::MLX5), &[Version::Notes]);
-        messages::a_write_is_in_place_before_the_message_after_it(world);
+        fn test() {
+            let world = on(StandIn::new(Profile::MLX5));
+            messages::a_write_is_in_place_before_the_message_after_it(world);
+        }
+        halfmoon_wire::broken::assert_found(&[("WordWrittenPlainly", test)]);
     }
 }

@@ -133,20 +133,9 @@ fn a_late_report_of_a_link_does_not_reach_the_next_one_in_its_slot() {
 
 #[test]
 fn no_packet_goes_to_an_end_that_is_not_connected() {
-    use Version::{Immediates, Notes};
-    for versions in
-        [(Immediates, Immediates), (Notes, Immediates), (Immediates, Notes), (Notes, Notes)]
-    {
-        let mut pair = Pair::new(Profile::BNXT);
-        (pair.peer.transport.version, pair.node.transport.version) = versions;
-        assert_eq!(pair.dial(), OVER_RDMA);
-        // Two older nodes race.
-        assert_eq!(
-            pair.machine.counts().early_packets > 0,
-            versions == (Notes, Notes),
-            "{versions:?}"
-        );
-    }
+    let mut pair = Pair::new(Profile::BNXT);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    assert_eq!(pair.machine.counts().early_packets, 0);
 }
 
 #[test]
@@ -226,16 +215,10 @@ fn infiniband_ports_that_cannot_talk_use_tcp_and_say_why() {
 }
 
 #[test]
-fn an_infiniband_node_uses_tcp_with_a_node_on_roce_of_any_release() {
-    for (version, expected) in [
-        (Version::Immediates, over_tcp(NoRdma::PeerCannot, NoRdma::OtherFabric)),
-        (Version::Notes, over_tcp(NoRdma::OtherFabric, NoRdma::PeerCannot)),
-    ] {
-        let mut pair = Pair::new(Profile::MLX5);
-        pair.node.transport.version = version;
-        pair.peer = Pair::new(Profile::MLX5_IPOIB).peer;
-        assert_eq!(pair.dial(), expected);
-    }
+fn an_infiniband_node_uses_tcp_with_a_node_on_roce() {
+    let mut pair = Pair::new(Profile::MLX5);
+    pair.peer = Pair::new(Profile::MLX5_IPOIB).peer;
+    assert_eq!(pair.dial(), over_tcp(NoRdma::PeerCannot, NoRdma::OtherFabric));
 }
 
 #[test]

@@ -12,22 +12,20 @@ const DAY_NS: u64 = 24 * HOUR_NS;
 /// A plan as the log has it, and the times that have run.
 struct Followed {
     plan: Option<Plan>,
-    /// Whether all nodes can read a past.
-    has_pasts: bool,
     missed: Missed,
     runs: Vec<u64>,
 }
 
 impl Followed {
-    fn new(has_pasts: bool) -> Self {
-        Self { plan: None, has_pasts, missed: Missed::Each, runs: Vec::new() }
+    fn new() -> Self {
+        Self { plan: None, missed: Missed::Each, runs: Vec::new() }
     }
 
     /// Does what an engine with this idea of the time does. Returns the time for which it then waits.
     fn follow(&mut self, cron: Option<&str>, now_ns: u64) -> u64 {
         let schedule = cron.map(|cron| Schedule { cron: cron.into(), zone: "America/Lima".into() });
         for _ in 0..5000 {
-            let past = self.has_pasts.then(|| Past::new(7));
+            let past = Past::new(7);
             let plan = match decide(
                 schedule.as_ref(),
                 self.missed,
@@ -59,8 +57,7 @@ fn each_missed_time_runs_in_order_unless_only_the_latest_is_wanted() {
     let all = Vec::from_iter((0..48).map(|hour| time("01-01T11:00") + hour * HOUR_NS));
     for (missed, runs) in [(Missed::Each, &all[..]), (Missed::Latest, &all[47..])] {
         for now_ns in [time("01-03T10:00"), time("01-03T10:30"), time("01-03T11:00") - 1] {
-            let (mut followed, hourly) =
-                (Followed { missed, ..Followed::new(true) }, Some("@hourly"));
+            let (mut followed, hourly) = (Followed { missed, ..Followed::new() }, Some("@hourly"));
             assert_eq!(followed.follow(hourly, time("01-01T10:30")), time("01-01T11:00"));
             assert_eq!(followed.follow(hourly, time("01-01T11:00") - 1), time("01-01T11:00"));
             assert_eq!(followed.follow(hourly, now_ns), time("01-03T11:00"));
@@ -71,7 +68,7 @@ fn each_missed_time_runs_in_order_unless_only_the_latest_is_wanted() {
 
 #[test]
 fn a_clock_that_was_years_behind_leaves_no_times_to_run() {
-    let (mut followed, hourly) = (Followed::new(true), Some("@hourly"));
+    let (mut followed, hourly) = (Followed::new(), Some("@hourly"));
     followed.follow(hourly, time("01-01T10:30") - 3000 * DAY_NS);
     assert_eq!(followed.follow(hourly, time("01-01T10:30")), time("01-01T11:00"));
     assert!(followed.runs.is_empty());
@@ -79,31 +76,27 @@ fn a_clock_that_was_years_behind_leaves_no_times_to_run() {
 
 #[test]
 pub(crate) fn an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone() {
-    for has_pasts in [false, true] {
-        for cron in ["@hourly", "@daily", "0 9 * * mon-fri", "@weekly", "@monthly", "@yearly"] {
-            let (mut followed, mut now_ns) = (Followed::new(has_pasts), time("01-01T10:30"));
-            for _ in 0..8 {
-                let next_ns = followed.follow(Some(cron), now_ns);
-                for lag_ns in [1, HOUR_NS, DAY_NS] {
-                    assert_eq!(followed.follow(Some(cron), now_ns - lag_ns), next_ns, "{cron}");
-                }
-                now_ns = next_ns;
+    for cron in ["@hourly", "@daily", "0 9 * * mon-fri", "@weekly", "@monthly", "@yearly"] {
+        let (mut followed, mut now_ns) = (Followed::new(), time("01-01T10:30"));
+        for _ in 0..8 {
+            let next_ns = followed.follow(Some(cron), now_ns);
+            for lag_ns in [1, HOUR_NS, DAY_NS] {
+                assert_eq!(followed.follow(Some(cron), now_ns - lag_ns), next_ns, "{cron}");
             }
+            now_ns = next_ns;
         }
     }
 }
 
 #[test]
 fn a_schedule_goes_on_after_a_clock_that_was_years_ahead() {
-    for has_pasts in [false, true] {
-        let (mut followed, hourly) = (Followed::new(has_pasts), Some("@hourly"));
-        for first_ns in [time("01-01T00:30"), time("01-01T00:30") + 3000 * DAY_NS] {
-            for hour in 0..20 {
-                followed.follow(hourly, first_ns + hour * HOUR_NS);
-            }
+    let (mut followed, hourly) = (Followed::new(), Some("@hourly"));
+    for first_ns in [time("01-01T00:30"), time("01-01T00:30") + 3000 * DAY_NS] {
+        for hour in 0..20 {
+            followed.follow(hourly, first_ns + hour * HOUR_NS);
         }
-        assert_eq!(followed.follow(hourly, time("01-02T10:30")), time("01-02T11:00"));
     }
+    assert_eq!(followed.follow(hourly, time("01-02T10:30")), time("01-02T11:00"));
 }
 
 #[test]
@@ -111,7 +104,7 @@ pub(crate) fn no_time_runs_twice_whatever_clocks_and_deployments_do() {
     let crons = [Some("0 6 1 * *"), Some("0 6 * * *"), Some("0 */6 * * *"), None];
     for seed in 0..100 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let (mut followed, mut cron) = (Followed::new(true), crons[seed as usize % 3]);
+        let (mut followed, mut cron) = (Followed::new(), crons[seed as usize % 3]);
         followed.missed = if seed % 8 == 0 { Missed::Each } else { Missed::Latest };
         let mut now_ns = time("01-01T00:30");
         for _ in 0..40 {
@@ -131,26 +124,24 @@ pub(crate) fn no_time_runs_twice_whatever_clocks_and_deployments_do() {
 
 #[test]
 fn a_plan_goes_with_its_schedule_and_only_its_past_stays() {
-    for has_pasts in [false, true] {
-        let mut followed = Followed::new(has_pasts);
-        followed.follow(Some("@hourly"), time("01-01T10:30"));
-        followed.follow(Some("@hourly"), time("01-01T11:00"));
-        let last = followed.plan.as_ref().unwrap().last;
+    let mut followed = Followed::new();
+    followed.follow(Some("@hourly"), time("01-01T10:30"));
+    followed.follow(Some("@hourly"), time("01-01T11:00"));
+    let last = followed.plan.as_ref().unwrap().last;
 
-        assert_eq!(followed.follow(Some("@daily"), time("01-01T12:30")), time("01-02T00:00"));
-        assert_eq!(followed.plan.as_ref().unwrap().last, last);
-        assert_eq!(followed.follow(None, time("01-01T12:30")), u64::MAX);
-        assert_eq!(followed.plan.is_some(), has_pasts);
-        assert_eq!(followed.follow(Some("@daily"), time("01-05T12:30")), time("01-06T00:00"));
-        assert_eq!(followed.runs.len(), 1);
-    }
+    assert_eq!(followed.follow(Some("@daily"), time("01-01T12:30")), time("01-02T00:00"));
+    assert_eq!(followed.plan.as_ref().unwrap().last, last);
+    assert_eq!(followed.follow(None, time("01-01T12:30")), u64::MAX);
+    assert!(followed.plan.is_some());
+    assert_eq!(followed.follow(Some("@daily"), time("01-05T12:30")), time("01-06T00:00"));
+    assert_eq!(followed.runs.len(), 1);
 }
 
 #[test]
 fn a_plan_of_an_earlier_release_keeps_its_time_and_gets_a_past() {
-    let mut followed = Followed::new(false);
+    let mut followed = Followed::new();
     let next_ns = followed.follow(Some("@weekly"), time("01-01T10:30"));
-    followed.has_pasts = true;
+    followed.plan.as_mut().unwrap().past = None;
     assert_eq!(followed.follow(Some("@weekly"), time("01-02T10:30")), next_ns);
     assert_eq!(followed.plan.unwrap().past, Some(Past::new(7)));
 }

@@ -8,9 +8,9 @@ use halfmoon_api::{Outcome, Request};
 use halfmoon_programs::orders::{Entry, Saga, TRIES};
 
 use super::provider::{Provider, SagaBook};
+use crate::chaos::programs::Programs;
 use crate::chaos::programs::client::KEY_LASTS;
 use crate::chaos::programs::draw::Dice;
-use crate::chaos::programs::{Programs, Release};
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::ANSWER_WITHIN;
 
@@ -57,9 +57,7 @@ impl Sagas {
             if chosen.is_some_and(|id| stage.gateways.ask(&Request::cancel(id)).is_ok()) {
                 programs.count("cancels of sagas");
             }
-            if programs.begins_with == Release::Current {
-                act_on_many(programs, stage, &mut dice);
-            }
+            act_on_many(programs, stage, &mut dice);
             std::thread::sleep(PAUSE);
         }
         Ok(())

@@ -11,14 +11,13 @@ use crate::gateways::Gateways;
 /// What a real event shows.
 pub(super) const SIGNATURE: &str = "signed by the provider";
 
-/// Tells a shop that an order is paid. With `has_forger`, somebody sends the same event without a signature
+/// Tells a shop that an order is paid. Somebody sends the same event without a signature
 /// at the same time. Returns how many calls have taken the event, if its key cannot have expired meanwhile.
 pub(super) fn deliver(
     stage: &Stage,
     gateways: &Gateways,
     namespace: &str,
     order: &str,
-    has_forger: bool,
 ) -> anyhow::Result<Option<u64>> {
     let path = format!("/v1/webhooks/{namespace}.paid");
     let send = |signature| {
@@ -38,7 +37,7 @@ pub(super) fn deliver(
     let calls = stage.insist(|| {
         std::thread::scope(|scope| {
             // Three requests in each try could leave the same one of three engines to the forger.
-            if std::mem::take(&mut is_first) && has_forger {
+            if std::mem::take(&mut is_first) {
                 scope.spawn(|| send("forged").ok());
             }
             let other = scope.spawn(|| send(SIGNATURE).ok());

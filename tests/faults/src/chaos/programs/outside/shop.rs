@@ -161,8 +161,8 @@ impl Shop {
         stage: &Stage,
         order: &Order,
     ) -> anyhow::Result<()> {
-        let (name, has_forger) = (&order.name, programs.begins_with.knows_queues());
-        let calls = sender::deliver(stage, &stage.gateways, self.namespace, name, has_forger)?;
+        let name = &order.name;
+        let calls = sender::deliver(stage, &stage.gateways, self.namespace, name)?;
         if let Some(calls @ 2..) = calls {
             stage.note_wrong(format!(
                 "{calls} calls have taken the event of {name}, under a valid key"

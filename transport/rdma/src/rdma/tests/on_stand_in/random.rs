@@ -96,10 +96,6 @@ impl World {
             let reactor = Reactor::shared(Options::default()).unwrap();
             let mut transport = transport(&network, reactor.clone(), Choice::Rdma);
             transport.next_sweep += NEVER;
-            if rng.u8(..8) == 0 {
-                transport.version = Version::Notes;
-                network.show_writes_in_order();
-            }
             let ring_bytes = 1 << rng.u8(14..=22);
             let options = EndpointOptions { ring_bytes, ..EndpointOptions::new(Vec::new()) };
             Machine { endpoint: Endpoint::new(transport, options), reactor, source: None }
