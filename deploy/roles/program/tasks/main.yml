@@ -107,3 +107,13 @@
 - name: Remove the mark
   ansible.builtin.file: {path: /var/lib/halfmoon-unchecked, state: absent}
   when: program_mark.stat.exists
+
+# Nodes start after `time-sync.target`. That waits for a true clock only with this service, for up to three minutes.
+# The like service of systemd-timesyncd would wait for ever.
+- name: Look for chrony
+  ansible.builtin.stat: {path: /lib/systemd/system/chrony-wait.service}
+  register: program_chrony
+
+- name: Let nodes wait for a true clock after a boot
+  ansible.builtin.systemd_service: {name: chrony-wait, enabled: true}
+  when: program_chrony.stat.exists
