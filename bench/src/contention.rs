@@ -75,6 +75,9 @@ struct Round {
     orders: Load,
     /// The number of dispatched orders. It must equal the number of successful ones.
     dispatched: u64,
+    /// The load in which each call prepares for 5 ms, reads a shared setting, and changes its customer and
+    /// one stock.
+    checkout: Load,
 }
 
 /// Two loads on one counter, measured one right after the other.
@@ -112,8 +115,11 @@ impl Pair {
 impl Round {
     /// Whether each call took effect exactly once.
     const fn is_exact(&self) -> bool {
-        let Self { counter, orders, dispatched, .. } = self;
-        counter.is_exact() && orders.is_exact() && *dispatched == orders.succeeded
+        let Self { counter, orders, dispatched, checkout, .. } = self;
+        counter.is_exact()
+            && checkout.is_exact()
+            && orders.is_exact()
+            && *dispatched == orders.succeeded
     }
 }
 
@@ -143,7 +149,18 @@ async fn run_rounds(
         let expected = dispatched_before + orders.succeeded;
         let dispatched = wait_for_dispatched(gateways, expected).await?;
 
-        let round = Round { clients, counter, orders, dispatched: dispatched - dispatched_before };
+        let item = counter_name.clone();
+        let buy = move |client, _| ("checkout", json!([format!("customer-{client}"), item]));
+        let mut checkout = load(gateways, clients, lasting, buy).await;
+        checkout.happened = count(gateways, "taken", &counter_name).await?;
+
+        let round = Round {
+            clients,
+            counter,
+            orders,
+            dispatched: dispatched - dispatched_before,
+            checkout,
+        };
         (sold_before, dispatched_before) = (sold, dispatched);
         say(&round);
         rounds.push(round);

@@ -43,7 +43,7 @@ pub struct Arguments {
         value_parser = clap::value_parser!(u32).range(1..=4096))]
     clients: Vec<u32>,
 
-    /// Seconds that each load lasts. There are two loads for each number of clients.
+    /// Seconds that each load lasts. There are three loads for each number of clients.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
 
@@ -111,8 +111,8 @@ fn measure(
 }
 
 fn print_round(round: &Round) {
-    let Round { clients, counter, orders, dispatched } = round;
-    for (name, load) in [("counter", counter), ("orders", orders)] {
+    let Round { clients, counter, orders, dispatched, checkout } = round;
+    for (name, load) in [("counter", counter), ("orders", orders), ("checkout", checkout)] {
         let Load { rate_per_s, p50_ms, p99_ms, slowest, succeeded, failed, happened, failure } =
             load;
         let [p999, max] = slowest.cells_ms();

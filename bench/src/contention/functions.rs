@@ -1,5 +1,7 @@
 //! The functions of the benchmark: a counter, and a shop whose best seller is in every order.
 
+use std::time::Duration;
+
 use halfmoon::{App, Ctx, Function, Result, Table, json as handler};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +18,9 @@ const ORDER_TAKEN: &str = "taken";
 /// The state of an order that was sent out.
 const ORDER_DISPATCHED: &str = "dispatched";
 
+/// How long a checkout takes before its transaction, as for the check of an address.
+const PREPARATION: Duration = Duration::from_millis(5);
+
 /// An order: one unit of each item.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Order {
@@ -30,6 +35,7 @@ pub(crate) fn add_to(app: App) -> App {
         .table(Table::new(ORDERS).transactional())
         .function("bump", handler(bump))
         .function("purchase", handler(purchase))
+        .function("checkout", handler(checkout))
         .function("dispatch", handler(dispatch))
         .function_with(Function::new("tally", handler(tally)).read_only())
         .function_with(Function::new("taken", handler(taken)).read_only())
@@ -56,6 +62,19 @@ fn purchase(ctx: &mut Ctx, order: Order) -> Result<()> {
         txn.write(ORDERS, &order.id, ORDER_TAKEN)
     })?;
     ctx.spawn("dispatch", serde_json::to_vec(&order.id)?).map(drop)
+}
+
+/// Prepares an order for [`PREPARATION`]. Then reads a setting, and changes the customer and the stock of one
+/// item.
+fn checkout(ctx: &mut Ctx, (customer, item): (String, String)) -> Result<()> {
+    std::thread::sleep(PREPARATION);
+    ctx.transaction(|txn| {
+        let price = 100 + number(txn.read(COUNTERS, "tax")?.as_deref());
+        let spent = number(txn.read(COUNTERS, &customer)?.as_deref());
+        txn.write(COUNTERS, &customer, (spent + price).to_string())?;
+        let taken = number(txn.read(TAKEN, &item)?.as_deref());
+        txn.write(TAKEN, &item, (taken + 1).to_string())
+    })
 }
 
 /// Marks the order as dispatched, and adds one to the counter of dispatched orders.

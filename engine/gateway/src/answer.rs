@@ -69,7 +69,9 @@ impl Problem {
     }
 
     pub(super) fn overloaded(why: impl ToString) -> Self {
-        Self::new(ErrorCode::Overloaded, why).hint("slow down, or add engines").repeatable()
+        Self::new(ErrorCode::Overloaded, why)
+            .hint("slow down; more engines help, too, unless the calls want one object")
+            .repeatable()
     }
 
     /// A change, such as a deployment, may have been made. It does no harm to make it twice.

@@ -23,7 +23,7 @@ const CAUSE_WITHIN: Duration = Duration::from_secs(3);
 /// It is a problem if a call holds the log for this long, in ms. A long call makes a checkpoint every minute.
 const HOLDS_LOG_MS: u64 = 120_000;
 /// It is a problem if calls are woken this late, in ms.
-const WAKES_LATE_MS: u64 = 60_000;
+const WAKES_LATE_MS: u64 = 10_000;
 
 pub(super) async fn status(
     State(context): State<Arc<Context>>,

@@ -276,6 +276,7 @@ async fn parse(
         cursor,
         start_at_ns,
         wait,
+        within_ns: u64::try_from(time_limit.as_nanos()).ok().filter(|_| wait == Wait::Result),
         caller: trace,
         provenance: provenance(key.map(|key| key.text), Some(caller)),
     };

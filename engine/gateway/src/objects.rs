@@ -199,17 +199,25 @@ fn check_len(what: &str, bytes: &[u8], max: usize) -> Result<(), String> {
     Ok(())
 }
 
+/// A batch whose objects take no memory.
+#[derive(serde::Deserialize)]
+struct Counted {
+    #[serde(default)]
+    objects: Vec<serde::de::IgnoredAny>,
+}
+
 fn parse_batch(body: &[u8]) -> Result<Vec<Object>, Problem> {
     let body = body.strip_prefix(input::BYTE_ORDER_MARK).unwrap_or(body);
-    let Batch { objects } = serde_json::from_slice(body).map_err(|error| {
+    let malformed = |error| {
         Problem::bad_request(format!("the body is not a batch: {error}"))
             .hint(r#"send {"objects":[{"key":"KEY","value":JSON}]}"#)
-    })?;
-    if objects.len() > BATCH_MAX {
-        let why =
-            format!("the batch has {} objects; at most {BATCH_MAX} are allowed", objects.len());
+    };
+    let count = serde_json::from_slice::<Counted>(body).map_err(malformed)?.objects.len();
+    if count > BATCH_MAX {
+        let why = format!("the batch has {count} objects; at most {BATCH_MAX} are allowed");
         return Err(Problem::new(ErrorCode::TooLarge, why));
     }
+    let Batch { objects } = serde_json::from_slice(body).map_err(malformed)?;
 
     for (number, Object { key, value }) in (1..).zip(&objects) {
         check_len("the key", key, KEY_MAX_BYTES)

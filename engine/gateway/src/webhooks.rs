@@ -77,6 +77,7 @@ pub(super) async fn run(
         id,
         keyed,
         is_retry: false,
+        within_ns: None,
         known_ids: Vec::new(),
         function: function.clone(),
         input: webhook::Request { body: body.bytes, ..head }.encode(),

@@ -30,6 +30,7 @@ use crate::ops::Value;
 use crate::payload::Question;
 use crate::payload::{Body, Launch, Lineage, Provenance};
 use crate::reread::{Look, Rereading, Stretch};
+use crate::reservations::Wanted;
 use crate::root::{self, Identity};
 use crate::step_log::{StepLog, last_step};
 use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
@@ -153,7 +154,7 @@ pub struct Attempt<O: Ops> {
     /// The reservation of the transaction under way.
     pub(crate) reservation: Option<O::Reservation>,
     /// Set until its next run has waited for a reservation: the objects of the run before.
-    pub(crate) to_reserve: Option<Vec<Object>>,
+    pub(crate) to_reserve: Option<Wanted>,
 }
 
 /// How far an attempt had come at some moment. [`Attempt::go_back`] returns there.

@@ -24,7 +24,7 @@ use crate::change::Writes;
 use crate::checked::{self, Write};
 use crate::ops::Value as _;
 use crate::payload::{Body, Stored};
-use crate::reservations::Reservation as _;
+use crate::reservations::{Access, Reservation as _};
 use crate::step_log::Logged;
 use crate::{
     Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX, TXN_WRITES_MAX,
@@ -221,7 +221,10 @@ impl<O: Ops> Attempt<O> {
         let may_wait = self.batching != Batching::Off
             && !table.watched
             && value.is_none_or(|value| value.len_bytes() <= self.ops.inline_max_bytes())
-            && !self.ops.reservation(tag::step(self.identity.instance)).is_contended(object.tag());
+            && !self
+                .ops
+                .reservation(tag::step(self.identity.instance))
+                .is_contended(object.tag(), Access::Write);
         match (may_wait && table.checks_writes).then(|| self.last_read(object.tag())).flatten() {
             Some(read) => self.condition_by_index(object.tag(), read).map(Some),
             None => may_wait.then_some(None),

@@ -25,7 +25,7 @@ use halfmoon_wire::{Condition, Reader, SeqNum, Tag, Writer, tag};
 use crate::ops::{StreamRecord, Written};
 use crate::payload::{Body, PLAIN_WRITE, Stored, WRITE_BEFORE_FENCE};
 use crate::read_set::{LastRead, ReadSet};
-use crate::reservations::Reservation as _;
+use crate::reservations::{Access, Reservation as _};
 use crate::step_log::{Logged, Step, load, parse};
 use crate::{
     Attempt, Fault, Object, Ops, ProtocolResult, Refused, Stop, TableSpec, external, fence,
@@ -242,7 +242,7 @@ async fn step<O: Ops>(
 fn has_rivals<O: Ops>(attempt: &Attempt<O>, object: &Object) -> bool {
     let reservation = attempt.ops.reservation(tag::step(attempt.identity.instance));
     !attempt.has_reserved_to_reread()
-        && (reservation.is_contended(object.tag())
+        && (reservation.is_contended(object.tag(), Access::Change)
             || attempt.ops.pending().borrow().is_written(object.tag()))
 }
 

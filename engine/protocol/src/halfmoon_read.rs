@@ -9,7 +9,7 @@ use halfmoon_wire::{SeqNum, tag};
 
 use crate::ops::{Base, Written};
 use crate::payload::{Body, Stored};
-use crate::reservations::Reservation as _;
+use crate::reservations::{Access, Reservation as _};
 use crate::step_log::{Step, load, parse};
 use crate::{Attempt, Object, Ops, ProtocolResult, Stop, ids};
 
@@ -122,10 +122,10 @@ pub(crate) async fn reserve_to_write<O: Ops>(
 ) -> ProtocolResult<Option<O::Reservation>, O> {
     let stream = tag::object(&object.table, &object.key);
     let mut reservation = attempt.ops.reservation(tag::step(attempt.identity.instance));
-    if !reservation.is_contended(stream) || attempt.peek().await?.is_some() {
+    if !reservation.is_contended(stream, Access::Write) || attempt.peek().await?.is_some() {
         return Ok(None);
     }
-    reservation.reserve_shared(object).await.map_err(Stop::Ops)?;
+    reservation.reserve(std::iter::once((object, Access::Write))).await.map_err(Stop::Ops)?;
     Ok(Some(reservation))
 }
 

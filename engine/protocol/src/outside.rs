@@ -11,12 +11,15 @@
 //! - D3. During a switch, the writes go to both places (X2).
 //! - D4. An import adds objects only where there are none. If the log has them, its record counts only if
 //!   nobody has written one of them since it has looked.
+//! - D5. A write waits for the transactions that have reserved one of its objects, as that of a function
+//!   does. Otherwise, a feed of such writes could keep a slow transaction from ever committing.
 
-use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId, WriteRank};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, WriteRank};
 
 use crate::change::{self, Writes};
 use crate::halfmoon_read::last_written;
 use crate::payload::Body;
+use crate::reservations::{Access, Reservation as _};
 use crate::step_log::store_all;
 use crate::{
     Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec, external, switching,
@@ -97,5 +100,12 @@ async fn begin_if<O: Ops>(
         writes = writes.into_iter().flat_map(with_mark).collect();
     }
 
+    let (mut reservation, all) =
+        (ops.reservation(Tag(0)), objects.iter().map(|(it, _)| (it, Access::Write)));
+    let is_wanted =
+        all.clone().any(|(object, access)| reservation.is_contended(object.tag(), access));
+    if is_wanted && !halfmoon_wire::broken!(OutsideSkipsTurn) {
+        reservation.reserve(all).await.map_err(Stop::Ops)?; // D5
+    }
     Ok(append(writes).await?.map(|seq| table.switching.map(|_| switching::rank_of(seq)))) // D3
 }

@@ -20,7 +20,7 @@ use halfmoon_wire::{RunId, SeqNum, tag};
 use crate::call::Point;
 use crate::payload::{Body, REREAD_TRANSACTIONS};
 use crate::read_set::LastRead;
-use crate::reservations::Reservation;
+use crate::reservations::{Access, Reservation, Wanted};
 use crate::step_log::Logged;
 use crate::transaction::{self, Commit, Open, Run, Writes};
 use crate::{Attempt, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX};
@@ -70,7 +70,7 @@ pub struct Reread<O: Ops> {
     cursor_moves: u32,
     reservation: O::Reservation,
     /// Set if the stretch becomes a transaction: its next run, and the objects that this has to reserve.
-    transaction: Option<(Run, Option<Vec<Object>>)>,
+    transaction: Option<(Run, Option<Wanted>)>,
 }
 
 /// How far an attempt has come in reading anew.
@@ -327,9 +327,12 @@ impl<O: Ops> Attempt<O> {
 
         let is_plain = matches!(kind, Kind::Reads(_)) && cursor_moves < REREAD_TRANSACTIONS;
         let transaction = (is_plain && !has_reserved && !self.is_checkpoint_due())
-            .then(|| (Run::anew(self, cursor_moves), Some(vec![object.clone()])));
+            .then(|| (Run::anew(self, cursor_moves), Some(vec![(object.clone(), Access::Change)])));
         if transaction.is_none() {
-            reservation.reserve(std::iter::once(object)).await.map_err(Stop::Ops)?;
+            reservation
+                .reserve(std::iter::once((object, Access::Change)))
+                .await
+                .map_err(Stop::Ops)?;
             reservation.begin_run();
             self.question = None;
             let logged = self.append_step(Body::Reread { cursor_moves }, &[]).await?;

@@ -21,7 +21,10 @@
 //!   pause.
 //! - Q7. A member that has lost in a turn keeps its next reservation, and so the turn, until it has
 //!   committed.
+//! - Q8. Each object of a reservation or a claim has an [`Access`]. Only those whose accesses clash wait for
+//!   each other. So a setting that all transactions read ties none of them together.
 
+mod access;
 mod claims;
 mod fair;
 
@@ -32,10 +35,12 @@ use std::task::{Poll, Waker};
 use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, RecordKind, RecordRef, Tag, tag};
 
 use crate::{Object, TXN_READS_MAX, TXN_WRITES_MAX};
+pub use access::Access;
+use access::Objects;
 pub(crate) use claims::check_claim;
 pub use claims::{CLAIM_MAX_NS, CLAIMS_MAX, ClaimRecord};
 use claims::{Claim, Claims};
-pub use fair::{FairReservation, Place, ReservationIo};
+pub use fair::{FairReservation, Line, Place, ReservationIo};
 
 /// The shortest time for which a reservation lasts, in ns. This is many times as long as a commit takes on a
 /// busy machine. If a transaction hangs, the others wait for at least this long.
@@ -46,6 +51,12 @@ pub const TICKETS_MAX: usize = 16 * 1024;
 /// The most objects of one reservation: as many as a transaction can read and write.
 pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + TXN_WRITES_MAX;
 
+/// The pace of an object is known after so many transactions. It is about their mean.
+const PACE_SAMPLES: u32 = 4;
+
+/// The objects that a transaction is going to reserve.
+pub(crate) type Wanted = Vec<(Object, Access)>;
+
 /// The reservation of one transaction. At first, it has no objects.
 pub trait Reservation {
     /// Why a wait was broken off.
@@ -54,9 +65,9 @@ pub trait Reservation {
     /// Notes that a run of the body begins.
     fn begin_run(&mut self);
 
-    /// Whether others have reserved or claimed the object, or wait for it. False if this transaction has
-    /// reserved it.
-    fn is_contended(&self, object: Tag) -> bool;
+    /// Whether others have reserved or claimed the object, or wait for it, in a way that clashes with this
+    /// access. False if this transaction has reserved it so.
+    fn is_contended(&self, object: Tag, access: Access) -> bool;
 
     /// Whether the transaction has reserved any objects.
     fn is_held(&self) -> bool;
@@ -65,15 +76,12 @@ pub trait Reservation {
     fn is_awaited(&self) -> bool;
 
     /// Reserves all of these objects, and waits until they are free. The reservation lasts until this value
-    /// is dropped, or its time is over.
+    /// is dropped, or its time is over. Of more than [`RESERVATION_OBJECTS_MAX`] objects, the first ones
+    /// count.
     fn reserve<'a>(
         &mut self,
-        objects: impl Iterator<Item = &'a Object> + Clone,
+        objects: impl Iterator<Item = (&'a Object, Access)> + Clone,
     ) -> impl Future<Output = Result<(), Self::Error>>;
-
-    /// Reserves an object for a write outside of transactions. Several such writes may reserve it at the same
-    /// time.
-    fn reserve_shared(&mut self, object: &Object) -> impl Future<Output = Result<(), Self::Error>>;
 
     /// Lets the next transaction have the objects, because it can follow the commit of this one.
     fn hand_on(&mut self);
@@ -93,9 +101,7 @@ struct Arrival(u64);
 /// What a transaction wants to reserve.
 #[derive(Clone, Debug)]
 struct Request {
-    objects: BTreeSet<Tag>,
-    /// Whether others with a shared reservation may have the objects at the same time.
-    is_shared: bool,
+    objects: Objects,
     /// How long the reservation lasts once it is granted.
     duration_ns: u64,
     /// Whether the transaction wants a turn for all of its objects, even if no other engine has claimed one.
@@ -123,15 +129,22 @@ enum State {
     },
 }
 
-/// The transactions that have reserved one object or wait for it.
+/// The transactions that have reserved one object or wait for it, by their accesses.
 #[derive(Clone, Default, Debug)]
 struct Queue {
-    /// How many transactions have reserved the object. There is more than one only if they share it.
-    holders: usize,
-    /// Whether those transactions share the object.
-    is_shared: bool,
-    queued: BTreeSet<Arrival>,
-    behind_claim: BTreeSet<Arrival>,
+    holders: [usize; Access::ALL.len()],
+    queued: [BTreeSet<Arrival>; Access::ALL.len()],
+    behind_claim: [BTreeSet<Arrival>; Access::ALL.len()],
+    pace: Pace,
+}
+
+/// How quickly an object passes from one transaction that changes it to the next, while others wait.
+#[derive(Clone, Copy, Default, Debug)]
+struct Pace {
+    /// When it has last passed, in ns.
+    passed_ns: Option<u64>,
+    each_ns: u64,
+    samples: u32,
 }
 
 /// All reservations of one engine.
@@ -150,11 +163,52 @@ pub struct Reservations {
 
 impl Queue {
     fn waiting(&self) -> impl Iterator<Item = Arrival> {
-        self.queued.iter().chain(&self.behind_claim).copied()
+        self.queued.iter().chain(&self.behind_claim).flatten().copied()
     }
 
     fn waiting_len(&self) -> usize {
-        self.queued.len() + self.behind_claim.len()
+        self.queued.iter().chain(&self.behind_claim).map(BTreeSet::len).sum()
+    }
+
+    /// The number of those that wait, and clash with this access.
+    fn rivals(&self, access: Access) -> usize {
+        let waiting = |it: usize| self.queued[it].len() + self.behind_claim[it].len();
+        access.clashing().map(|it| waiting(it as usize)).sum()
+    }
+
+    fn is_held_against(&self, access: Access) -> bool {
+        access.clashing().any(|it| self.holders[it as usize] > 0)
+    }
+
+    /// The oldest of those that are queued, and clash with this access.
+    fn first_rival(&self, access: Access) -> Option<Arrival> {
+        access.clashing().filter_map(|it| self.queued[it as usize].first().copied()).min()
+    }
+
+    /// Whether a transaction that is queued here has nobody before it.
+    fn is_next(&self, arrival: Arrival, access: Access) -> bool {
+        self.first_rival(access).is_none_or(|first| arrival <= first)
+    }
+
+    /// Those that are next, and may have waited for somebody with this access.
+    fn next_after(&self, access: Access) -> impl Iterator<Item = Arrival> {
+        access.clashing().flat_map(move |own| {
+            self.queued[own as usize].iter().copied().take_while(move |it| self.is_next(*it, own))
+        })
+    }
+}
+
+impl Pace {
+    fn note_passed(&mut self, now_ns: u64, is_awaited: bool) {
+        let before = std::mem::replace(&mut self.passed_ns, is_awaited.then_some(now_ns));
+        let Some(took_ns) = before.map(|before_ns| now_ns.saturating_sub(before_ns)) else {
+            return;
+        };
+        self.samples = PACE_SAMPLES.min(self.samples + 1);
+        // One pause, as for a takeover, says nothing about the next transactions.
+        let took_ns = if self.samples > 1 { took_ns.min(2 * self.each_ns + 1) } else { took_ns };
+        let samples = u64::from(self.samples);
+        self.each_ns = (self.each_ns * (samples - 1) + took_ns).div_ceil(samples);
     }
 }
 
@@ -182,11 +236,22 @@ impl Reservations {
         self.tickets.get(&arrival?).filter(|ticket| matches!(ticket.state, State::Granted { .. }))
     }
 
-    /// Whether any transaction has reserved or claimed this object, or waits for it. False if the transaction
-    /// with the number `arrival` holds the object itself.
-    fn is_contended(&self, object: Tag, arrival: Option<Arrival>) -> bool {
-        (self.queues.contains_key(&object) || self.claims.has(object))
-            && !self.granted(arrival).is_some_and(|ticket| ticket.request.objects.contains(&object))
+    /// Whether another transaction has reserved or claimed this object, or waits for it, and clashes with
+    /// this access. False if the transaction with the number `arrival` holds the object so.
+    fn is_contended(&self, object: Tag, access: Access, arrival: Option<Arrival>) -> bool {
+        let held = self.granted(arrival).and_then(|ticket| ticket.request.objects.get(object));
+        if held.is_some_and(|held| held.covers(access)) {
+            return false;
+        }
+        self.claims.clash_with(object, access) || self.is_taken(object, access, held)
+    }
+
+    /// Whether others of this engine are in the way of an access. The one who asks may hold the object.
+    fn is_taken(&self, object: Tag, access: Access, held: Option<Access>) -> bool {
+        self.queues.get(&object).is_some_and(|queue| {
+            let is_held = |it: Access| queue.holders[it as usize] > usize::from(held == Some(it));
+            queue.rivals(access) > 0 || access.clashing().any(is_held)
+        })
     }
 
     /// Requests a reservation. If the transaction has one already, and the additional objects are free, it
@@ -198,14 +263,12 @@ impl Reservations {
         }
 
         let earlier = self.remove(arrival);
-        if let Some(Ticket { request: held, .. }) = &earlier
-            && held.objects.union(&request.objects).count() <= RESERVATION_OBJECTS_MAX
-        {
-            request.objects.extend(&held.objects);
+        if let Some(Ticket { request: held, .. }) = &earlier {
+            request.objects.add_within_limit(held.objects.iter());
         }
         let stays = |turn: &mut Tag| !request.needs_turn && self.claims.serves(*turn, &request);
         let mut left_turn = earlier.as_ref().and_then(|ticket| ticket.turn);
-        let (turn, mut objects) = (left_turn.take_if(stays), request.objects.clone());
+        let turn = left_turn.take_if(stays);
 
         assert_rule!(!self.tickets.contains_key(&arrival), "Q2: who waits has nothing reserved");
         if self.tickets.len() < TICKETS_MAX {
@@ -213,8 +276,9 @@ impl Reservations {
                 .insert(arrival, Ticket { request, state: State::Queued, turn, waker: None });
             self.enqueue(arrival, now_ns);
         }
-        objects.extend(earlier.into_iter().flat_map(|ticket| ticket.request.objects));
-        self.leave(left_turn, &objects, now_ns);
+        let left = earlier.map(|ticket| ticket.request.objects).unwrap_or_default();
+        self.leave(left_turn, &left, now_ns);
+        self.grant_if_free(arrival, now_ns);
     }
 
     /// Lets a granted reservation serve a further request, if its additional objects are free. Returns
@@ -225,21 +289,27 @@ impl Reservations {
             Some(turn) => self.claims.serves(turn, request),
             None => !self.claims.hold_up(request),
         };
-        let missing: Vec<Tag> =
-            request.objects.difference(&ticket.request.objects).copied().collect();
-        let fits = ticket.request.objects.len() + missing.len() <= RESERVATION_OBJECTS_MAX;
+        let held = &ticket.request.objects;
+        let missing = Vec::from_iter(request.objects.beyond(held).map(|(object, access)| {
+            let held = held.get(object);
+            (object, held.map_or(access, |held| held.with(access)), held)
+        }));
+        let added = missing.iter().filter(|(.., held)| held.is_none()).count();
         if request.needs_turn
             || !may_go_on
-            || !fits
-            || missing.iter().any(|it| self.queues.contains_key(it))
+            || held.len() + added > RESERVATION_OBJECTS_MAX
+            || missing.iter().any(|(object, access, held)| self.is_taken(*object, *access, *held))
         {
             return false;
         }
 
-        self.queues.extend(
-            missing.iter().map(|object| (*object, Queue { holders: 1, ..Queue::default() })),
-        );
-        self.tickets.entry(arrival).and_modify(|ticket| ticket.request.objects.extend(missing));
+        for (object, access, held) in &missing {
+            let holders = &mut self.queues.entry(*object).or_default().holders;
+            held.iter().for_each(|held| holders[*held as usize] -= 1);
+            holders[*access as usize] += 1;
+        }
+        let missing = missing.into_iter().map(|(object, access, _)| (object, access));
+        self.tickets.entry(arrival).and_modify(|it| it.request.objects.add_within_limit(missing));
         true
     }
 
@@ -254,20 +324,29 @@ impl Reservations {
             request.needs_turn = false;
         }
 
-        let is_behind = is_behind && self.claims.hold_up(request);
+        let is_behind = is_behind && (request.needs_turn || self.claims.hold_up(request));
         ticket.state = if is_behind { State::BehindClaim } else { State::Queued };
-        for object in &request.objects {
-            let Queue { queued, behind_claim, .. } = self.queues.entry(*object).or_default();
+        for (object, access) in request.objects.iter() {
+            let Queue { queued, behind_claim, .. } = self.queues.entry(object).or_default();
             let (to, from) =
                 if is_behind { (behind_claim, queued) } else { (queued, behind_claim) };
-            from.remove(&arrival);
-            to.insert(arrival);
+            from[access as usize].remove(&arrival);
+            to[access as usize].insert(arrival);
         }
     }
 
     /// Ends a reservation, or the wait for one. The next transactions get their reservations.
     fn give_up(&mut self, arrival: Arrival, now_ns: u64) {
         let Some(ticket) = self.remove(arrival) else { return };
+        if matches!(ticket.state, State::Granted { .. }) {
+            for (object, access) in ticket.request.objects.iter() {
+                if let Some(queue) = self.queues.get_mut(&object).filter(|_| access != Access::Read)
+                {
+                    let is_awaited = queue.waiting_len() > 0;
+                    queue.pace.note_passed(now_ns, is_awaited);
+                }
+            }
+        }
         let is_tidy = !self.tickets.is_empty() || self.queues.is_empty();
         assert_rule!(is_tidy, "Q1: an object without conflicts has no queue");
         if !broken!(ReservationNotHandedOn) {
@@ -283,27 +362,27 @@ impl Reservations {
             assert_rule!(had_end, "Q3: each reservation has an end");
         }
 
-        for object in &ticket.request.objects {
-            let Some(queue) = self.queues.get_mut(object) else { continue };
+        for (object, access) in ticket.request.objects.iter() {
+            let Some(queue) = self.queues.get_mut(&object) else { continue };
             match ticket.state {
-                State::Granted { .. } => queue.holders -= 1,
-                State::Queued => drop(queue.queued.remove(&arrival)),
-                State::BehindClaim => drop(queue.behind_claim.remove(&arrival)),
+                State::Granted { .. } => queue.holders[access as usize] -= 1,
+                State::Queued => drop(queue.queued[access as usize].remove(&arrival)),
+                State::BehindClaim => drop(queue.behind_claim[access as usize].remove(&arrival)),
             }
-            if queue.holders == 0 && queue.waiting_len() == 0 {
-                self.queues.remove(object);
+            if !queue.is_held_against(Access::Change) && queue.waiting_len() == 0 {
+                self.queues.remove(&object);
             }
         }
         Some(ticket)
     }
 
     /// Goes on after a transaction has left its objects, and perhaps a turn.
-    fn leave(&mut self, turn: Option<Tag>, objects: &BTreeSet<Tag>, now_ns: u64) {
+    fn leave(&mut self, turn: Option<Tag>, objects: &Objects, now_ns: u64) {
         if let Some(turn) = turn {
             self.claims.leave(turn);
         }
         self.follow_claims(now_ns);
-        self.grant_next(objects, now_ns);
+        self.grant_next(objects.iter(), now_ns);
     }
 
     /// Begins the turns that are next, and lets those that wait for an object follow the changes of its
@@ -311,27 +390,29 @@ impl Reservations {
     fn follow_claims(&mut self, now_ns: u64) {
         let mut to_grant = BTreeSet::new();
         while let Some(object) = self.claims.next_changed() {
-            if let Some((turn, objects)) = self.claims.begin_next(object, now_ns) {
+            for (turn, objects) in self.claims.begin_next(object, now_ns) {
                 self.begin_turn(turn, &objects);
             }
             let waiting: Vec<_> =
                 self.queues.get(&object).into_iter().flat_map(Queue::waiting).collect();
             for arrival in waiting {
+                let before = self.tickets.get(&arrival).map(|ticket| ticket.state);
                 self.enqueue(arrival, now_ns);
-                to_grant
-                    .extend(self.tickets.get(&arrival).iter().flat_map(|it| &it.request.objects));
+                let moved = self.tickets.get(&arrival).filter(|it| Some(it.state) != before);
+                to_grant.extend(moved.iter().flat_map(|it| it.request.objects.tags()));
             }
         }
-        self.grant_next(&to_grant, now_ns);
+        self.grant_next(to_grant.into_iter().map(|object| (object, Access::Change)), now_ns);
     }
 
     /// Finds the members of a turn of this engine (Q5).
-    fn begin_turn(&mut self, turn: Tag, objects: &BTreeSet<Tag>) {
+    fn begin_turn(&mut self, turn: Tag, objects: &Objects) {
         let mut members = 0;
-        for arrival in objects.iter().filter_map(|it| self.queues.get(it)).flat_map(Queue::waiting)
+        for arrival in objects.tags().filter_map(|it| self.queues.get(&it)).flat_map(Queue::waiting)
         {
             if let Some(ticket) = self.tickets.get_mut(&arrival)
                 && ticket.turn.is_none()
+                && (ticket.request.needs_turn || ticket.request.objects.clash_with(objects))
                 && self.claims.serves(turn, &ticket.request)
             {
                 (ticket.turn, ticket.request.needs_turn) = (Some(turn), false);
@@ -341,44 +422,43 @@ impl Reservations {
         self.claims.set_members(turn, members);
     }
 
-    /// Grants the reservations of these objects that can be granted now.
-    fn grant_next(&mut self, objects: &BTreeSet<Tag>, now_ns: u64) {
-        for object in objects {
-            while let Some(first) = self.first(*object)
-                && self.is_free_for(first)
-            {
-                self.grant(first, now_ns);
-            }
+    /// Grants what can be granted now that somebody has left these objects.
+    fn grant_next(&mut self, left: impl Iterator<Item = (Tag, Access)>, now_ns: u64) {
+        for (object, access) in left {
+            let next = self.queues.get(&object).into_iter().flat_map(|it| it.next_after(access));
+            Vec::from_iter(next).into_iter().for_each(|it| self.grant_if_free(it, now_ns));
         }
     }
 
-    /// The transaction that is next on an object.
-    fn first(&self, object: Tag) -> Option<Arrival> {
-        self.queues.get(&object)?.queued.first().copied()
-    }
-
-    /// Whether a transaction is next on all of its objects, and none of them is reserved.
-    fn is_free_for(&self, arrival: Arrival) -> bool {
-        let Some(ticket) = self.tickets.get(&arrival) else { return false };
-        ticket.request.objects.iter().all(|object| {
-            let Some(queue) = self.queues.get(object) else { return false };
-            let is_next = queue.queued.first() == Some(&arrival);
-            let is_free = queue.holders == 0 || queue.is_shared && ticket.request.is_shared;
-            is_next && (is_free || broken!(ReservationsOverlap))
+    /// Whether somebody waits for an object that this transaction has reserved.
+    fn is_awaited(&self, arrival: Option<Arrival>) -> bool {
+        let mut objects =
+            self.granted(arrival).into_iter().flat_map(|it| it.request.objects.iter());
+        objects.any(|(object, access)| {
+            self.queues.get(&object).is_some_and(|queue| queue.first_rival(access).is_some())
         })
     }
 
-    /// Grants a reservation, and wakes its transaction.
-    fn grant(&mut self, arrival: Arrival, now_ns: u64) {
-        let Some(ticket) = self.tickets.get_mut(&arrival) else { return };
-        for object in &ticket.request.objects {
-            if let Some(queue) = self.queues.get_mut(object) {
-                assert_rule!(queue.queued.first() == Some(&arrival), "Q2: the oldest goes first");
-                let is_free = queue.holders == 0 || queue.is_shared && ticket.request.is_shared;
+    /// Grants a reservation if it is next on all of its objects, and no holder is in its way. Wakes its
+    /// transaction.
+    fn grant_if_free(&mut self, arrival: Arrival, now_ns: u64) {
+        let ticket = self.tickets.get_mut(&arrival);
+        let Some(ticket) = ticket.filter(|ticket| ticket.state == State::Queued) else { return };
+        let is_free = |(object, access)| {
+            self.queues.get(&object).is_some_and(|queue| {
+                queue.is_next(arrival, access)
+                    && (!queue.is_held_against(access) || broken!(ReservationsOverlap))
+            })
+        };
+        if !ticket.request.objects.iter().all(is_free) {
+            return;
+        }
+        for (object, access) in ticket.request.objects.iter() {
+            if let Some(queue) = self.queues.get_mut(&object) {
+                let is_free = !queue.is_held_against(access);
                 assert_rule!(is_free, "Q2: an object is reserved once, or shared");
-                queue.queued.remove(&arrival);
-                queue.holders += 1;
-                queue.is_shared = ticket.request.is_shared;
+                queue.queued[access as usize].remove(&arrival);
+                queue.holders[access as usize] += 1;
             }
         }
 
@@ -424,11 +504,18 @@ impl Reservations {
             .min()
     }
 
-    /// How much an object is wanted.
-    fn demand(&self, object: Tag) -> (usize, bool, usize) {
+    /// How much others are in the way of an access.
+    fn demand(&self, object: Tag, access: Access) -> (usize, bool, bool) {
         let queue = self.queues.get(&object);
-        let (waiting, holders) = queue.map_or((0, 0), |it| (it.waiting_len(), it.holders));
-        (waiting, self.claims.has(object), holders)
+        let (rivals, is_held) =
+            queue.map_or((0, false), |it| (it.rivals(access), it.is_held_against(access)));
+        (rivals, self.claims.clash_with(object, access), is_held)
+    }
+
+    /// The line for an object, once its pace is known.
+    fn line(&self, object: Tag, access: Access) -> Option<Line> {
+        let queue = self.queues.get(&object).filter(|it| it.pace.samples == PACE_SAMPLES)?;
+        Some(Line { waiting: queue.rivals(access), each_ns: queue.pace.each_ns })
     }
 
     /// Handles an applied record of the log: a claim, or a record that ends one or shows that its engine gets

@@ -42,7 +42,7 @@ use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, FIRST_REREAD, Followed};
 use crate::reread::Look;
-use crate::reservations::Reservation;
+use crate::reservations::{Access, Reservation};
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop};
 pub use frame::Frame;
 use frame::Sight;
@@ -199,9 +199,14 @@ pub(crate) async fn wait_if_due<O: Ops>(
     next: Option<&Object>,
 ) -> ProtocolResult<(), O> {
     let Some(objects) = &attempt.to_reserve else { return Ok(()) };
-    let is_wanted = |object: &Object| commit::is_wanted(attempt, object);
+    let is_wanted =
+        |(object, access): &(Object, Access)| commit::is_wanted(attempt, (object, *access));
     let is_due = match next {
-        Some(next) => is_wanted(next) || !objects.iter().any(is_wanted),
+        Some(next) => {
+            let earlier = objects.iter().find(|(object, _)| object == next);
+            commit::is_wanted(attempt, (next, earlier.map_or(Access::Read, |(_, access)| *access)))
+                || !objects.iter().any(is_wanted)
+        }
         None => !broken!(MovesAfterTime),
     };
     if is_due { Box::pin(wait_and_move(attempt, next)).await } else { Ok(()) }
@@ -217,7 +222,9 @@ async fn wait_and_move<O: Ops>(
         return Ok(());
     };
     let objects = to_reserve.take().unwrap_or_default();
-    let all = objects.iter().chain(frame.objects()).chain(next);
+    // Both runs together may have too many objects. Then the last reads of the earlier one are left out.
+    let earlier = objects.iter().map(|(object, access)| (object, *access));
+    let all = next.map(|it| (it, Access::Read)).into_iter().chain(frame.objects()).chain(earlier);
     reservation.reserve(all).await.map_err(Stop::Ops)?;
     let pending = (!run.may_follow()).then(|| ops.pending().borrow().predecessors());
     if let Some(commits) = pending.flatten() {

@@ -8,6 +8,7 @@
 //! - V3. A watcher whose function has no room is not woken, but becomes *ready*: one record replaces the key
 //!   by which it watches with a key in a queue of its function, on the condition that it still sleeps. That
 //!   key is a mark for this root alone. So no function's backlog keeps a mark from being deleted.
+//! - V4. Marks without watchers are deleted many at a time, on the condition of V2.
 
 use halfmoon_wire::wait::Ready;
 use halfmoon_wire::{SeqNum, ValueId, wait};
@@ -79,6 +80,13 @@ pub async fn marked_at<O: Ops>(
 pub async fn unmark<O: Ops>(ops: &O, mark: &Object, at: SeqNum) -> ProtocolResult<(), O> {
     let unchanged = (!broken!(UnmarkUnconditional)).then_some(mark);
     change(ops, vec![(mark.clone(), None)], unchanged, at).await.map(drop)
+}
+
+/// Deletes marks that nobody has watched at the position `at` or later, unless one was written since (V4).
+pub async fn unmark_all<O: Ops>(ops: &O, marks: &[Object], at: SeqNum) -> ProtocolResult<(), O> {
+    let conditions = marks.iter().map(|mark| change::unchanged(mark, at)).collect();
+    let writes = marks.iter().map(|mark| (mark.clone(), None)).collect();
+    change::append(ops, Body::Change { writes }, conditions, at).await.map(drop)
 }
 
 /// Makes a root ready at this time, in place of its key `watch` (V3). Nothing happens if it was woken since

@@ -234,6 +234,7 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     }
     problems.extend(crate::calls::roots::old_data_problem(calls));
     problems.extend(crate::calls::roots::busy_object_problems(calls));
+    problems.extend(crate::calls::roots::losing_problems(calls));
     problems.extend(calls.refusals.borrow().problem(&calls.base));
     problems.extend(calls.overdue.problems());
     problems.extend(calls.queues.problems());

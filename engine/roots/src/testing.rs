@@ -124,6 +124,7 @@ impl TestEngine {
             id: InstanceId(self.last_request.get()),
             keyed: false,
             is_retry: false,
+            within_ns: None,
             known_ids: Vec::new(),
             function: name(function),
             input: input.to_vec(),

@@ -1,7 +1,7 @@
 //! Directories for temporary files of functions, on hosts where functions have no `/tmp` of their own.
 
 use std::ffi::{CStr, CString};
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -17,22 +17,27 @@ static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 /// A directory for one process, empty at first. When this value is dropped, the directory is removed in the
 /// background, because it may have many files.
 #[derive(Debug)]
-pub(crate) struct TemporaryDirectory(PathBuf);
+pub(crate) struct TemporaryDirectory {
+    path: PathBuf,
+    /// The directory with a shared lock. Without one, systemd deletes it after some days without use.
+    lock: Option<File>,
+}
 
 impl TemporaryDirectory {
     /// Makes the directory. It belongs to `user`, or else to the user of this process.
     pub(crate) fn new(user: Option<u32>) -> io::Result<Self> {
-        let directory = loop {
+        let mut directory = loop {
             let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
             let name = format!("halfmoon-{}-{number}", std::process::id());
             let path = std::env::temp_dir().join(name);
             match DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => break Self(path),
+                Ok(()) => break Self { path, lock: None },
                 // An earlier process with the same id was killed, and has left this directory.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
         };
+        directory.lock.insert(File::open(&directory.path)?).lock_shared()?;
         if user.is_some() {
             std::os::unix::fs::chown(directory.path(), user, user)?;
         }
@@ -40,13 +45,13 @@ impl TemporaryDirectory {
     }
 
     pub(crate) fn path(&self) -> &Path {
-        &self.0
+        &self.path
     }
 }
 
 impl Drop for TemporaryDirectory {
     fn drop(&mut self) {
-        let path = std::mem::take(&mut self.0);
+        let path = std::mem::take(&mut self.path);
         let remove = move || {
             if let Err(error) = remove_all(&path) {
                 tracing::warn!(%error, "cannot remove the temporary directory {}", path.display());

@@ -19,6 +19,7 @@ mod ahead;
 mod arena;
 mod buffers;
 mod cancelled;
+mod deaths;
 mod departure;
 mod end;
 mod held_up;
@@ -132,6 +133,7 @@ pub struct Workers {
     /// For each binary, how often its start or its fetch has taken too long.
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
     ahead: RefCell<Vec<Ahead>>,
+    deaths: RefCell<deaths::Deaths>,
     blame: RefCell<Blame>,
     others: RefCell<Others>,
     memory: RefCell<HostMemory>,
@@ -188,6 +190,7 @@ impl Workers {
             start_errors: RefCell::default(),
             slow_starts: RefCell::default(),
             ahead: RefCell::default(),
+            deaths: RefCell::default(),
             blame: RefCell::default(),
             others: RefCell::default(),
             memory: RefCell::default(),

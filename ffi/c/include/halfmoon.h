@@ -31,6 +31,15 @@
 #include <stdint.h>
 
 #ifdef __cplusplus
+/* From gcc 13 on, only the new library sets up std::cout by itself. The host may have an older one. */
+extern "C++" {
+#include <cstddef>
+#if defined(_GLIBCXX_RELEASE) && _GLIBCXX_RELEASE >= 13
+#include <ios>
+static const std::ios_base::Init hm_streams; /* NOLINT(cert-err58-cpp) */
+#endif
+}
+
 extern "C" {
 #endif
 

@@ -43,9 +43,6 @@ template <class T> class Draft;
 
 namespace detail {
 
-// From gcc 13 on, only the new library sets up std::cout by itself. The host may have an older one.
-static const std::ios_base::Init streams; // NOLINT(cert-err58-cpp)
-
 // What `->` gives for a temporary result with a T. Without a specialization, the compiler warns.
 template <class T> struct Temporary {};
 template <class T, class = void> inline constexpr bool outlives = false;

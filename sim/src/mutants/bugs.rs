@@ -185,6 +185,8 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "SnapshotUnchecked",
     // During a switch, a write from outside goes to the old place only.
     "OutsideIgnoresSwitch",
+    // A write from outside does not wait for the transactions that have reserved its objects.
+    "OutsideSkipsTurn",
     // A parent ends without deleting the objects of its children.
     "ChildrenNotForgotten",
     // A schedule starts a run while its last one is suspended.

@@ -1,4 +1,5 @@
-//! Programs that use the shared counters without a transaction, as people write them first.
+//! Programs that use the shared counters as people write them first: without a transaction, or with a large
+//! one.
 
 use halfmoon_channel::Refusal;
 use halfmoon_host::operation::Operation;
@@ -6,9 +7,10 @@ use halfmoon_host::operation::Operation;
 use super::book;
 use super::caller::{Answer, Caller, Stopped, unexpected};
 use super::programs::{
-    Reply, SHARED, counter, decode_number, encode_number, own_table, read_counter,
+    self, BATCH, Reply, SHARED, counter, decode_number, encode_number, own_table, read_counter,
 };
 use super::waits::Waits;
+use crate::time::MILLI;
 
 type ProgramResult<T> = Result<T, Stopped>;
 
@@ -102,6 +104,23 @@ pub(super) async fn count(caller: &Caller, number: u8, way: u8) -> ProgramResult
         }
         way = Way::Plainly;
     }
+}
+
+/// Adds one to a counter, after it has read the present batch. Two runs have more objects than a claim can
+/// name.
+pub(super) async fn settle(caller: &Caller, number: u8) -> ProgramResult<Reply> {
+    caller.sleep(MILLI).await;
+    let body = async || {
+        caller.read(SHARED, b"tax").await?;
+        let batch = caller.read(SHARED, BATCH).await?.unwrap_or_default();
+        for entry in 0..80 {
+            caller.read(SHARED, &[b"e", &batch[..], &[entry]].concat()).await?;
+        }
+        let next = read_counter(caller, number).await? + 1;
+        programs::write_counter(caller, number, next).await?;
+        Ok(vec![next])
+    };
+    programs::transaction(caller, body).await
 }
 
 /// Returns the number in a counter.

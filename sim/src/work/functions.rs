@@ -203,7 +203,11 @@ impl FunctionWork {
     /// Draws a root that competes with all other roots for the same few objects.
     fn draw_contended(random: &mut Random) -> (Program, Task) {
         match random.below(20) {
-            0..14 => (Program::Increment { counter: 0 }, Task::Increment { counter: 0 }),
+            0..13 => (Program::Increment { counter: 0 }, Task::Increment { counter: 0 }),
+            13 => {
+                let counter = u8::from(random.chance(500_000));
+                (Program::Settle { counter }, Task::Increment { counter })
+            }
             14 => (Program::IncrementSlowly { counter: 0 }, Task::Increment { counter: 0 }),
             15 => (Program::Audit, Task::Audit),
             _ => {
@@ -441,6 +445,7 @@ impl Client {
             id,
             keyed: true,
             is_retry: false,
+            within_ns: None,
             known_ids: Vec::new(),
             function: program.function(),
             input: program.input(),

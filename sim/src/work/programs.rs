@@ -36,6 +36,9 @@ pub(super) const OWN_TABLES: u8 = 6;
 /// The table of accounts and counters. Transactions use it.
 pub(super) const SHARED: &str = "shared";
 
+/// The key of an object in that table which is written from outside all the time.
+pub(super) const BATCH: &[u8] = b"batch";
+
 /// The function whose attempts often fail, and ask for a long pause. So do those of its callees.
 pub(super) const FLAKY: &str = "flaky-sleeper";
 
@@ -62,6 +65,9 @@ pub(super) enum Program {
     Increment { counter: u8 },
     /// Adds one to a counter, and takes long between reading and writing it.
     IncrementSlowly { counter: u8 },
+    /// The same after some work. Its body also reads a setting, the [`BATCH`], and many entries of that
+    /// batch.
+    Settle { counter: u8 },
     /// Adds one to a counter, without a transaction around the read and the write.
     Count { counter: u8, way: Way },
     /// Returns the number in a counter.
@@ -141,6 +147,7 @@ impl Program {
             Self::Audit => (DEFAULT_NAMESPACE, "audit"),
             Self::Increment { .. } => (DEFAULT_NAMESPACE, "increment"),
             Self::IncrementSlowly { .. } => (DEFAULT_NAMESPACE, "increment-slowly"),
+            Self::Settle { .. } => (DEFAULT_NAMESPACE, "settle"),
             Self::Count { way, .. } => (DEFAULT_NAMESPACE, way.function()),
             Self::Peek { .. } => (DEFAULT_NAMESPACE, "peek"),
             Self::Workflow { table: 2, .. } => (BOKI, "workflow"),
@@ -184,6 +191,7 @@ impl Program {
             Self::Greedy { ms } => vec![ms; LONG_BYTES],
             Self::Increment { counter }
             | Self::IncrementSlowly { counter }
+            | Self::Settle { counter }
             | Self::Delegate { counter } => vec![counter],
             Self::Count { counter, way } => vec![counter, way as u8],
             Self::Peek { counter, look } => vec![counter, look as u8],
@@ -233,6 +241,7 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"transfer"},
         {"name":"increment"},
         {"name":"increment-slowly"},
+        {"name":"settle"},
         {"name":"delegate"},
         {"name":"count"},
         {"name":"count-batched","batched":true},
@@ -451,6 +460,7 @@ pub(super) async fn run(
         ("count" | "count-batched" | "count-later", [counter, way]) => {
             counters::count(&caller, *counter, *way).await?
         }
+        ("settle", [counter]) => counters::settle(&caller, *counter).await?,
         ("peek", [counter, look]) => counters::peek(&caller, *counter, *look).await?,
         ("workflow", [first, second, table]) => workflow(&caller, *first, *second, *table).await?,
         ("delegate", [counter]) => {
@@ -521,7 +531,7 @@ async fn hoard(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
 }
 
 /// Runs the body of a transaction until it commits.
-async fn transaction<T>(
+pub(super) async fn transaction<T>(
     caller: &Caller,
     body: impl AsyncFn() -> ProgramResult<T>,
 ) -> ProgramResult<T> {
@@ -551,7 +561,7 @@ pub(super) async fn read_counter(caller: &Caller, number: u8) -> ProgramResult<i
 }
 
 /// Writes a counter in a transaction. One instance in two writes only the ranges that change in the book.
-async fn write_counter(caller: &Caller, number: u8, count: i64) -> ProgramResult<()> {
+pub(super) async fn write_counter(caller: &Caller, number: u8, count: i64) -> ProgramResult<()> {
     let key = counter(number);
     if number != book::COUNTER {
         return caller.write(SHARED, &key, encode_number(count)).await;

@@ -308,6 +308,14 @@ pub enum NodeError {
     Reactor(#[from] ReactorError),
 }
 
+/// Whether the host has refused a file, a thread or memory, or has lost its way to the disk for a moment.
+/// Such an error says nothing about the data. `io_uring` cancels an operation for which it gets no thread.
+pub(crate) fn is_passing(error: &io::Error) -> bool {
+    let of_host = [Errno::MFILE, Errno::NFILE, Errno::AGAIN, Errno::CANCELED, Errno::NOMEM];
+    let of_way = [Errno::TIMEDOUT, Errno::NOLINK, Errno::BUSY];
+    Errno::from_io_error(error).is_some_and(|it| of_host.contains(&it) || of_way.contains(&it))
+}
+
 impl NodeError {
     /// Returns a function that converts an error of the embedded database in `path`. A full disk becomes
     /// [`Self::Full`].
@@ -328,13 +336,12 @@ impl NodeError {
         matches!(self, Self::StateDamaged { .. } | Self::StoreBehind { .. } | Self::FoldLost { .. })
     }
 
-    /// Whether the cause may be that the host has refused a further file or thread. The database does not say
-    /// why its own thread has failed. If that cause lasts, it shows when the node reads its disk back.
-    pub(crate) fn may_be_refusal_of_host(&self) -> bool {
+    /// Whether the cause may [pass](is_passing). The database does not say why its own thread has failed. If
+    /// that cause lasts, it shows when the node reads its disk back.
+    pub(crate) fn may_pass(&self) -> bool {
         let is_unknown = matches!(self, Self::Store { source: fjall::Error::Poisoned, .. });
         let causes = std::iter::successors(Some(self as &dyn Error), |error| (*error).source());
-        let mut numbers = causes.filter_map(|it| Errno::from_io_error(it.downcast_ref()?));
-        numbers.any(|number| matches!(number, Errno::MFILE | Errno::NFILE | Errno::AGAIN))
+        causes.filter_map(|it| it.downcast_ref()).any(is_passing)
             || is_unknown && !broken!(UnknownCauseEndsNode)
     }
 

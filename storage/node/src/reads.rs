@@ -150,8 +150,8 @@ impl Reads {
         }
     }
 
-    /// Handles the end of a read from disk. If the read has failed, or the data is not what was written, the
-    /// disk has lost flushed records. The node then has to stop.
+    /// Handles the end of a read from disk. If the read has failed for good, or the data is not what was
+    /// written, the disk has lost flushed records. The node then has to stop.
     pub(crate) fn finish_read(
         &mut self,
         number: u64,
@@ -168,6 +168,12 @@ impl Reads {
             |what: String| NodeError::Damaged { segment: run.segment, offset: run.offset, what };
         let read_bytes = match result {
             Ok(read_bytes) => *read_bytes,
+            Err(error) if crate::error::is_passing(error) => {
+                tracing::warn!(%error, "the log cannot be read for the moment");
+                self.refuse(&request, replica, lanes);
+                self.free_buffers.push(buffer);
+                return Ok(());
+            }
             Err(error) => return Err(damaged(error.to_string())),
         };
         add(&metrics.log_reads_disk, 1);

@@ -61,7 +61,7 @@ pub fn run_with(
             tracing::debug!(node = %config.role.node, %error, "the node restarts");
             // Without this pause, a disk that keeps losing data would cause restarts in a busy loop.
             std::thread::sleep(RESTART_LEAST.saturating_sub(began.elapsed()));
-        } else if error.may_be_refusal_of_host() {
+        } else if error.may_pass() {
             tracing::warn!(node = %config.role.node, %error, "the node waits, and tries again");
             std::thread::sleep(RESTART_LEAST);
         } else if error.is_disk_full() {

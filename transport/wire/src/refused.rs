@@ -25,7 +25,10 @@ pub enum Refused {
     #[error("no transaction is open")]
     NoTransaction,
     /// A transaction wants to read or write more objects than one commit record can name.
-    #[error("a transaction may read {TXN_READS_MAX} and write {TXN_WRITES_MAX} objects")]
+    #[error(
+        "a transaction may read {TXN_READS_MAX} and write {TXN_WRITES_MAX} objects, or {} in watched tables",
+        TXN_WRITES_MAX / 2
+    )]
     TransactionTooLarge,
     /// A function under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to use a logged table.
     #[error("an unlogged function can only use unlogged tables")]

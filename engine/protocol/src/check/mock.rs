@@ -15,7 +15,7 @@ use super::stage::{Answer, Never, Post, Request, Stage, When};
 use super::world::{TestValue, World, hash_of};
 use crate::following::{PendingCommits, Predecessors};
 use crate::ops::{Append, AppendOutcome, Base, Cell, StreamRecord};
-use crate::reservations::Reservation;
+use crate::reservations::{Access, Reservation};
 use crate::{HOLD_MAX_NS, Object, Ops};
 
 /// The operations of one strand.
@@ -51,7 +51,7 @@ impl Reservation for MockReservation {
 
     fn begin_run(&mut self) {}
 
-    fn is_contended(&self, object: Tag) -> bool {
+    fn is_contended(&self, object: Tag, _: Access) -> bool {
         let stage = self.mock.stage.0.borrow();
         stage.has_reservations
             && stage.uncontended != Some(object)
@@ -68,17 +68,17 @@ impl Reservation for MockReservation {
 
     async fn reserve<'a>(
         &mut self,
-        objects: impl Iterator<Item = &'a Object> + Clone,
+        objects: impl Iterator<Item = (&'a Object, Access)> + Clone,
     ) -> Result<(), Never> {
-        let is_new = objects.clone().any(|object| self.is_contended(object.tag()));
+        if objects.clone().all(|(_, access)| access == Access::Write) {
+            return Ok(());
+        }
+        let objects = objects.map(|(object, _)| object);
+        let is_new = objects.clone().any(|object| self.is_contended(object.tag(), Access::Change));
         if is_new || self.mock.is_on_engine() {
             self.mock.ask(Request::CatchUp).await;
         }
         self.reserved.extend(objects.map(Object::tag));
-        Ok(())
-    }
-
-    async fn reserve_shared(&mut self, _: &Object) -> Result<(), Never> {
         Ok(())
     }
 

@@ -1,17 +1,18 @@
 //! The claims of all engines, and whose turn it is (Q4 to Q6).
 //!
 //! ```text
-//! claim:  tag that ends it u64 | duration in ns u64 | count u32 | tags of objects
+//! claim:  tag that ends it u64 | duration in ns u64 | objects | objects that are only read
+//! objects:  count u32 | their tags
 //! ```
 //!
-//! The record that ends a turn is a claim without objects, and has that tag, too. An earlier release claims
-//! for one transaction, and names the tag of its steps. So each release honours the claims of the other.
+//! The second list is left out if it is empty, and before lane version 13. The record that ends a turn is a
+//! claim without objects, and has the turn's tag, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, Reader, Tag, Writer, tag};
 
-use super::{RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request};
+use super::{Access, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request};
 
 /// The most claims that an engine knows of. Beyond that, transactions go on without turns.
 pub const CLAIMS_MAX: usize = 1024;
@@ -38,7 +39,7 @@ pub(super) struct Claim {
     pub(super) turn: Tag,
     /// For how long the others wait for the next commit of the turn.
     pub(super) duration_ns: u64,
-    pub(super) objects: BTreeSet<Tag>,
+    pub(super) objects: Objects,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,24 +68,41 @@ pub(super) struct Claims {
     records: Vec<ClaimRecord>,
     /// The number of claims that this engine has made.
     made: u64,
+    /// Whether all engines can parse a claim that has objects which are only read.
+    pub(super) can_name_reads: bool,
 }
 
 impl Claim {
+    fn clashes_with(&self, object: Tag, access: Access) -> bool {
+        self.objects.get(object).is_some_and(|claimed| claimed.clashes_with(access))
+    }
+
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut out = Writer(&mut bytes);
-        out.tag(self.turn)
-            .u64(self.duration_ns)
-            .u32(u32::try_from(self.objects.len()).unwrap_or(u32::MAX));
-        self.objects.iter().for_each(|object| _ = out.tag(*object));
+        out.tag(self.turn).u64(self.duration_ns);
+        for is_read in [false, true] {
+            let some = self.objects.iter().filter(|(_, it)| (*it == Access::Read) == is_read);
+            let count = u32::try_from(some.clone().count()).unwrap_or(u32::MAX);
+            if !is_read || count > 0 {
+                out.u32(count);
+                some.for_each(|(object, _)| _ = out.tag(object));
+            }
+        }
         bytes
     }
 
     pub(super) fn decode(claim: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(claim, "claim");
         let (turn, duration_ns) = (reader.tag()?, reader.u64()?.min(CLAIM_MAX_NS));
-        let count = reader.count(RESERVATION_OBJECTS_MAX)?;
-        let objects = (0..count).map(|_| reader.tag()).collect::<Result<_, _>>()?;
+        let mut objects = Objects::default();
+        for access in [Access::Change, Access::Read] {
+            if access == Access::Change || !reader.rest().is_empty() {
+                for _ in 0..reader.count(RESERVATION_OBJECTS_MAX)? {
+                    objects.add_within_limit([(reader.tag()?, access)]);
+                }
+            }
+        }
         reader.finish()?;
         Ok(Self { turn, duration_ns, objects })
     }
@@ -107,15 +125,17 @@ impl Stage {
 impl Claims {
     pub(super) fn new(engine: NodeId, incarnation: Incarnation) -> Self {
         let (all, of_objects, ends, changed, records) = Default::default();
-        Self { me: (engine, incarnation), all, of_objects, ends, changed, records, made: 0 }
+        let me = (engine, incarnation);
+        Self { me, all, of_objects, ends, changed, records, made: 0, can_name_reads: false }
     }
 
     pub(super) fn is_own(&self, engine: Engine) -> bool {
         engine == self.me
     }
 
-    pub(super) fn has(&self, object: Tag) -> bool {
-        self.of_objects.contains_key(&object)
+    /// Whether any claim is in the way of an access.
+    pub(super) fn clash_with(&self, object: Tag, access: Access) -> bool {
+        self.against(object, access).next().is_some()
     }
 
     pub(super) fn take_records(&mut self) -> Vec<ClaimRecord> {
@@ -135,30 +155,34 @@ impl Claims {
         self.of_objects.get(&object).into_iter().flatten().filter_map(|turn| self.all.get(turn))
     }
 
-    /// Whether an object has a claim, apart from a turn of this engine that has begun.
-    fn is_claimed(&self, object: Tag) -> bool {
-        self.of(object).any(|(_, stage)| !matches!(stage, Stage::Own { .. }))
+    /// The claims of an object that clash with an access.
+    fn against(&self, object: Tag, access: Access) -> impl Iterator<Item = &(Claim, Stage)> {
+        self.of(object).filter(move |(claim, _)| claim.clashes_with(object, access))
+    }
+
+    /// Whether a claim is in the way of an access, apart from a turn of this engine that has begun.
+    fn is_claimed(&self, (object, access): (Tag, Access)) -> bool {
+        self.against(object, access).any(|(_, stage)| !matches!(stage, Stage::Own { .. }))
     }
 
     /// Whether a transaction that is no member of a turn has to wait for one.
     pub(super) fn hold_up(&self, request: &Request) -> bool {
-        request.objects.iter().any(|object| self.is_claimed(*object))
+        request.objects.iter().any(|it| self.is_claimed(it))
     }
 
     /// Whether a transaction can be a member of this turn (Q5).
     pub(super) fn serves(&self, turn: Tag, request: &Request) -> bool {
         let Some((claim, _)) = self.all.get(&turn) else { return false };
-        let is_free = |object: &Tag| {
-            !request.needs_turn && !self.is_claimed(*object) || broken!(AnyTurnServes)
-        };
+        let is_free =
+            |object| !request.needs_turn && !self.is_claimed(object) || broken!(AnyTurnServes);
         let lasts =
             request.duration_ns.min(CLAIM_MAX_NS) <= claim.duration_ns + RESERVATION_MIN_NS / 2;
-        lasts && request.objects.difference(&claim.objects).all(is_free)
+        lasts && request.objects.beyond(&claim.objects).all(is_free)
     }
 
     /// Claims a turn for a transaction, unless one is to come. Returns false if there are too many claims.
     pub(super) fn claim_for(&mut self, request: &Request, now_ns: u64) -> bool {
-        let mut known = request.objects.iter().flat_map(|object| self.of(*object));
+        let mut known = request.objects.tags().flat_map(|object| self.of(object));
         let is_to_come = known.any(|(claim, stage)| {
             (matches!(stage, Stage::Sent { .. }) || *stage == Stage::Waiting(self.me))
                 && self.serves(claim.turn, request)
@@ -170,11 +194,15 @@ impl Claims {
 
         self.made += 1;
         let objects =
-            request.objects.iter().filter(|it| request.needs_turn || self.is_claimed(**it));
+            request.objects.iter().filter(|it| request.needs_turn || self.is_claimed(*it));
+        let as_claimed = |(object, access)| match access {
+            Access::Read if self.can_name_reads => (object, Access::Read),
+            Access::Read | Access::Write | Access::Change => (object, Access::Change),
+        };
         let claim = Claim {
             turn: tag::turn(self.me.0, self.me.1, self.made),
             duration_ns: request.duration_ns.min(CLAIM_MAX_NS),
-            objects: objects.copied().collect(),
+            objects: objects.map(as_claimed).collect(),
         };
         let is_made = !claim.objects.is_empty();
         if is_made {
@@ -198,17 +226,12 @@ impl Claims {
         }
     }
 
-    /// Handles a tag of another engine's record. It may end a claim, or show that a turn gets on (Q6).
+    /// Handles a tag of another engine's record. It may show that a turn gets on (Q6).
     pub(super) fn note_record(&mut self, from: Engine, tag: Tag, now_ns: u64) {
-        if let Some((_, Stage::Waiting(engine) | Stage::Foreign { engine, .. })) =
-            self.all.get(&tag)
-            && !self.is_own(*engine)
-        {
-            return self.remove(tag);
-        }
-        if let Some((claim, Stage::Foreign { engine, since_ns, .. })) = self.first(tag)
-            && *engine == from
-        {
+        let is_its_turn =
+            |it: &&(Claim, Stage)| matches!(it.1, Stage::Foreign { engine, .. } if engine == from);
+        let turn = self.of(tag).find(is_its_turn);
+        if let Some((claim, Stage::Foreign { since_ns, .. })) = turn {
             let until_ns = (now_ns + claim.duration_ns).min(since_ns + CLAIM_MAX_NS);
             self.set_stage(
                 claim.turn,
@@ -239,34 +262,40 @@ impl Claims {
         }
     }
 
-    /// The first claim of an object in the log.
-    fn first(&self, object: Tag) -> Option<&(Claim, Stage)> {
-        self.of(object).find(|(_, stage)| !matches!(stage, Stage::Sent { .. }))
+    /// Whether no earlier claim in the log is in the way of this one.
+    fn is_next(&self, claim: &Claim) -> bool {
+        claim.objects.iter().all(|(object, access)| {
+            let mut earlier = self.of(object).take_while(|(other, _)| other.turn != claim.turn);
+            !earlier.any(|(other, stage)| {
+                !matches!(stage, Stage::Sent { .. }) && other.clashes_with(object, access)
+            })
+        })
     }
 
-    /// Begins the next turn on an object, if it is next on all of its objects. Returns the turn and these
-    /// objects, if it is this engine's.
-    pub(super) fn begin_next(&mut self, object: Tag, now_ns: u64) -> Option<(Tag, BTreeSet<Tag>)> {
-        let (Claim { turn, duration_ns, objects }, Stage::Waiting(engine)) =
-            self.first(object)?.clone()
-        else {
-            return None;
-        };
-        let is_next =
-            |object: &Tag| self.first(*object).is_some_and(|(first, _)| first.turn == turn);
-        if !objects.iter().all(is_next) && !broken!(TurnsOverlap) {
-            return None;
+    /// Begins the turns on an object that are next on all of their objects. Returns those of this engine,
+    /// with their objects.
+    pub(super) fn begin_next(&mut self, object: Tag, now_ns: u64) -> Vec<(Tag, Objects)> {
+        let next = Vec::from_iter(self.of(object).filter_map(|(claim, stage)| match stage {
+            Stage::Waiting(engine) if self.is_next(claim) || broken!(TurnsOverlap) => {
+                Some((claim.clone(), *engine))
+            }
+            Stage::Waiting(_) | Stage::Sent { .. } | Stage::Foreign { .. } | Stage::Own { .. } => {
+                None
+            }
+        }));
+
+        let mut own = Vec::new();
+        for (Claim { turn, duration_ns, objects }, engine) in next {
+            if self.is_own(engine) {
+                self.set_stage(turn, Stage::Own { members: 0 });
+                self.changed.extend(objects.tags());
+                own.push((turn, objects));
+            } else {
+                let until_ns = now_ns + duration_ns;
+                self.set_stage(turn, Stage::Foreign { engine, since_ns: now_ns, until_ns });
+            }
         }
-        if !self.is_own(engine) {
-            self.set_stage(
-                turn,
-                Stage::Foreign { engine, since_ns: now_ns, until_ns: now_ns + duration_ns },
-            );
-            return None;
-        }
-        self.set_stage(turn, Stage::Own { members: 0 });
-        self.changed.extend(&objects);
-        Some((turn, objects))
+        own
     }
 
     /// Sets the number of members of this engine's turn. Without any, the turn ends.
@@ -275,7 +304,7 @@ impl Claims {
             return self.set_stage(turn, Stage::Own { members });
         }
         self.remove(turn);
-        let end = Claim { turn, duration_ns: 0, objects: BTreeSet::new() };
+        let end = Claim { turn, duration_ns: 0, objects: Objects::default() };
         if !broken!(TurnEndsUnannounced) {
             self.records
                 .push(ClaimRecord { tags: vec![tag::claims(), turn], payload: end.encode() });
@@ -290,11 +319,8 @@ impl Claims {
     }
 
     fn insert(&mut self, claim: Claim, stage: Stage) {
-        claim
-            .objects
-            .iter()
-            .for_each(|object| self.of_objects.entry(*object).or_default().push(claim.turn));
-        self.changed.extend(&claim.objects);
+        claim.objects.tags().for_each(|it| self.of_objects.entry(it).or_default().push(claim.turn));
+        self.changed.extend(claim.objects.tags());
         self.ends.extend(stage.until_ns().map(|until_ns| (until_ns, claim.turn)));
         self.all.insert(claim.turn, (claim, stage));
     }
@@ -312,7 +338,7 @@ impl Claims {
         if let Some(until_ns) = stage.until_ns() {
             self.ends.remove(&(until_ns, turn));
         }
-        for object in claim.objects {
+        for object in claim.objects.tags() {
             let mut turns = self.of_objects.remove(&object).unwrap_or_default();
             turns.retain(|other| *other != turn);
             self.of_objects.extend((!turns.is_empty()).then_some((object, turns)));

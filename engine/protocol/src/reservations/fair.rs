@@ -8,7 +8,7 @@ use std::task::{Poll, Waker};
 
 use halfmoon_wire::Tag;
 
-use super::{Arrival, ClaimRecord, RESERVATION_MIN_NS, Request, Reservation, Reservations};
+use super::{Access, Arrival, ClaimRecord, RESERVATION_MIN_NS, Request, Reservation, Reservations};
 use crate::Object;
 
 /// After this many runs that it has lost to other engines in spite of a reservation, a transaction asks for a
@@ -34,9 +34,12 @@ pub trait ReservationIo {
     /// Sleeps until the time `at_ns`.
     fn sleep_until(&self, at_ns: u64) -> impl Future<Output = ()>;
 
+    /// Whether all engines can parse a claim that has objects which are only read.
+    fn can_claim_reads(&self) -> bool;
+
     /// Notes that a transaction begins to wait, mostly for this object. The wait ends when the guard is
-    /// dropped.
-    fn pause(&self, object: &Object) -> Self::Pause;
+    /// dropped. `line` is set if the transaction has just come to its end.
+    fn pause(&self, object: &Object, line: Option<Line>) -> Self::Pause;
 
     /// Says whether a transaction may go on waiting. Its body takes `run_ns`.
     fn check_pause(&self, pause: &Self::Pause, run_ns: u64) -> Result<(), Self::Error>;
@@ -49,6 +52,15 @@ pub trait ReservationIo {
 
     /// Takes the place that an earlier attempt of this instance has had.
     fn take_place(&self, steps: Tag) -> Option<Place>;
+}
+
+/// The transactions of this engine that wait for an object.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Line {
+    /// Their number.
+    pub waiting: usize,
+    /// How long each of the last ones has taken, in ns.
+    pub each_ns: u64,
 }
 
 /// The place of a transaction among those that wait.
@@ -111,6 +123,7 @@ impl<S: ReservationIo> FairReservation<S> {
 
     /// Changes the reservations of the engine, and appends the records that this calls for.
     fn change<T>(&self, change: impl FnOnce(&mut Reservations, u64) -> T) -> T {
+        self.all.borrow_mut().claims.can_name_reads = self.io.can_claim_reads();
         let result = change(&mut self.all.borrow_mut(), self.io.now_ns());
         let records = self.all.borrow_mut().take_records();
         records.into_iter().for_each(|record| self.io.post(record));
@@ -120,25 +133,32 @@ impl<S: ReservationIo> FairReservation<S> {
     /// Reserves these objects, and waits until they are free.
     async fn wait<'a>(
         &mut self,
-        objects: impl Iterator<Item = &'a Object> + Clone,
-        is_shared: bool,
+        objects: impl Iterator<Item = (&'a Object, Access)> + Clone,
     ) -> Result<(), S::Error> {
         let (since_ns, steps) = (self.io.now_ns(), self.steps);
         let kept =
             || self.io.take_place(steps).filter(|_| !halfmoon_wire::broken!(AttemptLosesPlace));
         let new = || Place { steps, arrival: self.all.borrow_mut().next_arrival(), longest_ns: 0 };
-        let mut place = self.place.or_else(kept).unwrap_or_else(new);
+        let earlier = self.place.or_else(kept);
+        let mut place = earlier.unwrap_or_else(new);
+        // A plain write has no body, and no further run.
+        let is_plain = objects.clone().all(|(_, access)| access == Access::Write);
+        if is_plain {
+            self.run.begun_ns = since_ns;
+        }
         place.longest_ns = place.longest_ns.max(since_ns.saturating_sub(self.run.begun_ns));
-        (self.place, self.is_unfinished) = (Some(place), !is_shared);
+        (self.place, self.is_unfinished) = (Some(place), !is_plain);
 
         let mut request = Request {
-            objects: objects.clone().map(Object::tag).collect(),
-            is_shared,
+            objects: objects.clone().map(|(object, access)| (object.tag(), access)).collect(),
             duration_ns: RESERVATION_MIN_NS.saturating_add(place.longest_ns.saturating_mul(2)),
             needs_turn: false,
         };
         if self.losses > 0 {
-            let has_others = request.objects.iter().any(|it| self.all.borrow().demand(*it).0 > 0);
+            let has_others = request
+                .objects
+                .iter()
+                .any(|(it, access)| self.all.borrow().demand(it, access).0 > 0);
             request.needs_turn =
                 self.losses >= LOSSES_MAX || has_others || place.longest_ns >= SLOW_NS;
             self.losses *= u32::from(!request.needs_turn);
@@ -148,10 +168,11 @@ impl<S: ReservationIo> FairReservation<S> {
             all.poll(place.arrival, now_ns, Waker::noop()).is_ready()
         });
 
-        let wanted =
-            objects.filter(|_| !is_granted).max_by_key(|it| self.all.borrow().demand(it.tag()));
-        if let Some(object) = wanted {
-            self.wait_until_granted(place, &self.io.pause(object)).await?;
+        let demand =
+            |(object, access): &(&Object, _)| self.all.borrow().demand(object.tag(), *access);
+        if let Some((object, access)) = objects.filter(|_| !is_granted).max_by_key(demand) {
+            let line = self.all.borrow().line(object.tag(), access).filter(|_| earlier.is_none());
+            self.wait_until_granted(place, &self.io.pause(object, line)).await?;
             self.run.begun_ns += self.io.now_ns().saturating_sub(since_ns);
         }
         Ok(())
@@ -199,8 +220,8 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
         self.run = Run { begun_ns: self.io.now_ns(), reserved };
     }
 
-    fn is_contended(&self, object: Tag) -> bool {
-        self.all.borrow().is_contended(object, self.arrival())
+    fn is_contended(&self, object: Tag, access: Access) -> bool {
+        self.all.borrow().is_contended(object, access, self.arrival())
     }
 
     fn is_held(&self) -> bool {
@@ -208,24 +229,14 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
     }
 
     fn is_awaited(&self) -> bool {
-        let all = self.all.borrow();
-        let mut objects =
-            all.granted(self.arrival()).into_iter().flat_map(|it| &it.request.objects);
-        !self.has_lost_in_turn && objects.any(|object| all.first(*object).is_some())
+        !self.has_lost_in_turn && self.all.borrow().is_awaited(self.arrival())
     }
 
     async fn reserve<'a>(
         &mut self,
-        objects: impl Iterator<Item = &'a Object> + Clone,
+        objects: impl Iterator<Item = (&'a Object, Access)> + Clone,
     ) -> Result<(), S::Error> {
-        let is_shared = false;
-        self.wait(objects, is_shared).await
-    }
-
-    async fn reserve_shared(&mut self, object: &Object) -> Result<(), S::Error> {
-        self.run.begun_ns = self.io.now_ns();
-        let is_shared = true;
-        self.wait(std::iter::once(object), is_shared).await
+        self.wait(objects).await
     }
 
     fn hand_on(&mut self) {

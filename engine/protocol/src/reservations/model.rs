@@ -5,19 +5,23 @@ use std::collections::VecDeque;
 
 use halfmoon_wire::{Incarnation, NodeId, Tag};
 
+use super::Access::{self, Change, Read, Write};
 use super::claims::Claim;
 use super::{Arrival, RESERVATION_MIN_NS, Request, Reservations, State, Ticket};
 
 /// How many moves are made one after another.
 const MOVES: usize = 5;
-/// The engine of each transaction, its objects, whether it shares them, and whether it has lost before.
-const REQUESTS: [(usize, &[u64], bool, bool); 6] = [
-    (0, &[1, 2], false, false),
-    (0, &[2, 3], false, true),
-    (0, &[1], true, false),
-    (0, &[1], true, false),
-    (1, &[1], false, true),
-    (1, &[1, 3], false, true),
+/// The engine of a transaction, its objects, and whether it has lost before.
+type Transaction = (usize, &'static [(u64, Access)], bool);
+const REQUESTS: [Transaction; 8] = [
+    (0, &[(1, Change), (2, Change)], false),
+    (0, &[(2, Change), (3, Read)], true),
+    (0, &[(1, Write)], false),
+    (0, &[(1, Write), (3, Write)], false),
+    (0, &[(3, Read), (4, Change)], false),
+    (1, &[(1, Change), (3, Read)], true),
+    (1, &[(1, Read), (3, Change)], true),
+    (1, &[(3, Read)], true),
 ];
 
 /// One thing that can happen next.
@@ -46,7 +50,8 @@ fn name(engine: usize) -> (NodeId, Incarnation) {
 
 /// Tries every order of moves. Returns what is wrong with the first one that breaks a rule.
 pub(crate) fn explore() -> Option<String> {
-    let engines = [0, 1].map(|engine| Reservations::new(name(engine).0, name(engine).1));
+    let mut engines = [0, 1].map(|engine| Reservations::new(name(engine).0, name(engine).1));
+    engines.iter_mut().for_each(|all| all.claims.can_name_reads = true);
     explore_from(&Cluster { engines, log: VecDeque::new(), now_ns: 0 }, &mut Vec::new())
 }
 
@@ -75,11 +80,11 @@ impl Cluster {
     fn make(&mut self, next: Move) {
         match next {
             Move::Reserve(index) => {
-                let (engine, objects, is_shared, needs_turn) = REQUESTS[index];
+                let (engine, objects, needs_turn) = REQUESTS[index];
                 let (all, arrival) = (&mut self.engines[engine], Arrival(index as u64));
-                let objects = objects.iter().copied().map(Tag).collect();
-                let request =
-                    Request { objects, is_shared, duration_ns: RESERVATION_MIN_NS, needs_turn };
+                let objects =
+                    objects.iter().map(|(object, access)| (Tag(*object), *access)).collect();
+                let request = Request { objects, duration_ns: RESERVATION_MIN_NS, needs_turn };
                 match all.tickets.contains_key(&arrival) {
                     true => all.give_up(arrival, self.now_ns),
                     false => all.request(arrival, request, self.now_ns),
@@ -138,20 +143,24 @@ impl Cluster {
 
     /// A transaction that has lost before gets a turn. It is never that of another engine, too.
     fn flaw_of_turn(&self, holder: usize) -> Option<&'static str> {
-        let ((engine, _, _, has_lost), ticket) = (REQUESTS[holder], self.granted(holder)?);
+        let ((engine, _, has_lost), ticket) = (REQUESTS[holder], self.granted(holder)?);
         if has_lost && ticket.turn.is_none() {
             return Some("a transaction gets no turn");
         }
         let others = (0..REQUESTS.len()).filter(|index| REQUESTS[*index].0 != engine);
-        let clashes = |other: &Ticket| other.turn.is_some() && have_common_object(ticket, other);
+        let clashes = |other: &Ticket| other.turn.is_some() && clash(ticket, other);
         let is_shared =
-            others.filter(|it| REQUESTS[*it].3).filter_map(|it| self.granted(it)).any(clashes);
+            others.filter(|it| REQUESTS[*it].2).filter_map(|it| self.granted(it)).any(clashes);
         (has_lost && is_shared).then_some("two turns at once")
     }
 }
 
-fn have_common_object(one: &Ticket, other: &Ticket) -> bool {
-    !one.request.objects.is_disjoint(&other.request.objects)
+/// Whether two transactions must not have their objects at the same time.
+fn clash(one: &Ticket, other: &Ticket) -> bool {
+    one.request.objects.iter().any(|(object, own)| {
+        let both = other.request.objects.get(object).map(|theirs| (own, theirs));
+        !matches!(both, None | Some((Read, Read) | (Write, Write)))
+    })
 }
 
 /// Returns what is wrong with the queues of an engine, if anything is.
@@ -160,11 +169,7 @@ fn flaw(all: &Reservations) -> Option<String> {
     for (arrival, ticket) in &all.tickets {
         let others = || all.tickets.iter().filter(|(other, _)| *other != arrival);
         // Whether another transaction has reserved an object that this one must not have at the same time.
-        let clashes = |other: &Ticket| {
-            is_granted(other)
-                && have_common_object(ticket, other)
-                && !(ticket.request.is_shared && other.request.is_shared)
-        };
+        let clashes = |other: &Ticket| is_granted(other) && clash(ticket, other);
         if is_granted(ticket) && others().any(|(_, other)| clashes(other)) {
             return Some("two transactions have reserved the same object".to_owned());
         }
@@ -172,14 +177,16 @@ fn flaw(all: &Reservations) -> Option<String> {
         // A transaction waits for those that have reserved its objects, and for older ones that want them.
         let is_before = |(before, other): (&Arrival, &Ticket)| {
             clashes(other)
-                || other.state == State::Queued
-                    && before < arrival
-                    && have_common_object(ticket, other)
+                || other.state == State::Queued && before < arrival && clash(ticket, other)
         };
         let waits_in_vain = match ticket.state {
             State::Queued => !others().any(is_before),
             State::BehindClaim => {
-                !ticket.request.objects.iter().any(|object| all.claims.has(*object))
+                let is_claimed = |(object, access)| {
+                    all.claims
+                        .clash_with(object, if ticket.request.needs_turn { Change } else { access })
+                };
+                !ticket.request.objects.iter().any(is_claimed)
             }
             State::Granted { .. } => false,
         };

@@ -36,7 +36,11 @@ impl ReservationIo for StillEngine {
         )
     }
 
-    fn pause(&self, _: &Object) {}
+    fn can_claim_reads(&self) -> bool {
+        true
+    }
+
+    fn pause(&self, _: &Object, _: Option<Line>) {}
 
     fn check_pause(&self, (): &(), _: u64) -> Result<(), ()> {
         Ok(())
@@ -113,10 +117,12 @@ fn is_ready<F: Future>(future: Pin<&mut F>) -> bool {
     future.poll(&mut Context::from_waker(Waker::noop())).is_ready()
 }
 
-/// Asks for the objects with these keys. Returns whether they are reserved at once. Otherwise, the request
-/// stays.
+/// Asks for the objects with these keys. Those with a capital letter are only read. Returns whether they are
+/// reserved at once. Otherwise, the request stays.
 fn reserve(transaction: &mut Transaction, keys: &[u8]) -> bool {
-    is_ready(pin!(transaction.reserve(Vec::from_iter(keys.iter().copied().map(object)).iter())))
+    let access = |key: &u8| if key.is_ascii_uppercase() { Access::Read } else { Access::Change };
+    let objects = Vec::from_iter(keys.iter().map(|key| object(key.to_ascii_lowercase())));
+    is_ready(pin!(transaction.reserve(objects.iter().zip(keys.iter().map(access)))))
 }
 
 #[test]
@@ -129,7 +135,10 @@ fn the_next_transaction_gets_the_objects_when_the_one_before_hands_them_on() {
     let engine = StillEngine::new(1);
     let (mut first, mut second) = (engine.transaction(), engine.transaction());
     assert!(reserve(&mut first, b"ab") && !first.is_awaited());
-    assert!(second.is_contended(object(b'b').tag()) && !first.is_contended(object(b'b').tag()));
+    assert!(
+        second.is_contended(object(b'b').tag(), Access::Change)
+            && !first.is_contended(object(b'b').tag(), Access::Change)
+    );
 
     assert!(!reserve(&mut second, b"b") && first.is_awaited());
     first.hand_on();
@@ -145,7 +154,7 @@ fn a_slow_body_is_given_the_time_that_it_has_needed() {
     assert!(reserve(&mut slow, b"a"));
 
     let objects = [object(b'a')];
-    let mut wait = pin!(next.reserve(objects.iter()));
+    let mut wait = pin!(next.reserve(objects.iter().map(|it| (it, Access::Change))));
     engine.now_ns.set(20 * RESERVATION_MIN_NS);
     assert!(!is_ready(wait.as_mut()), "the slow body may take as long again");
     engine.now_ns.set(40 * RESERVATION_MIN_NS);
@@ -171,7 +180,10 @@ fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
     exchange(&[&one, &other]);
 
     let mut elsewhere = other.transaction();
-    assert!(elsewhere.is_contended(object(b'a').tag()) && !reserve(&mut elsewhere, b"a"));
+    assert!(
+        elsewhere.is_contended(object(b'a').tag(), Access::Change)
+            && !reserve(&mut elsewhere, b"a")
+    );
     exchange(&[&one, &other]);
     assert!(!reserve(&mut late, b"a"));
     for next in [&mut loser, &mut in_time, &mut elsewhere, &mut late] {
@@ -180,7 +192,7 @@ fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
         next.hand_on();
         exchange(&[&one, &other]);
     }
-    assert!(!elsewhere.is_contended(object(b'a').tag()), "no claim is left");
+    assert!(!elsewhere.is_contended(object(b'a').tag(), Access::Change), "no claim is left");
     assert!(one.apply(2, &[tag::claims()], b"nonsense").is_err());
 }
 
@@ -217,9 +229,74 @@ fn the_turn_of_another_engine_lasts_while_that_commits() {
 }
 
 #[test]
+fn readers_share_an_object_and_a_writer_is_not_overtaken() {
+    let engine = StillEngine::new(1);
+    let [mut hot, mut next, mut quiet, mut writer, mut late] =
+        [(); 5].map(|()| engine.transaction());
+    assert!(reserve(&mut hot, b"Ta") && !reserve(&mut next, b"Ta"));
+    assert!(!quiet.is_contended(object(b't').tag(), Access::Read) && reserve(&mut quiet, b"Tb"));
+
+    assert!(!reserve(&mut writer, b"t") && !reserve(&mut late, b"Tc"));
+    [hot, quiet].into_iter().for_each(Transaction::finish);
+    assert!(next.is_held() && !writer.is_held());
+    next.finish();
+    assert!(writer.is_held() && !late.is_held());
+    writer.finish();
+    assert!(late.is_held());
+}
+
+#[test]
+fn a_reader_that_comes_to_write_waits_for_the_other_readers() {
+    let engine = StillEngine::new(1);
+    let [mut one, mut other] = [(); 2].map(|()| engine.transaction());
+    assert!(reserve(&mut one, b"A") && reserve(&mut other, b"A"));
+    assert!(!reserve(&mut other, b"a") && reserve(&mut one, b"A") && !other.is_held());
+    one.finish();
+    assert!(other.is_held());
+}
+
+#[test]
+fn a_turn_holds_up_no_reader_of_what_it_only_reads() {
+    let (one, other) = (StillEngine::new(1), StillEngine::new(2));
+    let mut loser = one.loser();
+    assert!(!reserve(&mut loser, b"Ta"));
+    exchange(&[&one, &other]);
+    assert!(loser.is_held() && reserve(&mut other.transaction(), b"Tb"));
+}
+
+#[test]
+fn each_claim_parses_however_many_objects_the_runs_have_had() {
+    let (engine, key) = (StillEngine::new(1), |number: usize| number.to_le_bytes().to_vec());
+    let many = (0..2 * RESERVATION_OBJECTS_MAX).map(|it| Object { key: key(it), ..object(0) });
+    let (many, mut loser) = (Vec::from_iter(many), engine.transaction());
+    while is_ready(pin!(loser.reserve(many.iter().map(|it| (it, Access::Change))))) {
+        loser.begin_run();
+        engine.apply(9, &[many[0].tag()], b"").unwrap();
+        assert!(loser.lose());
+    }
+    exchange(&[&engine]);
+    assert!(loser.is_held());
+}
+
+#[test]
+fn the_pace_of_a_line_is_known_after_a_few_transactions_and_one_pause_hardly_changes_it() {
+    let engine = StillEngine::new(1);
+    let mut all = Vec::from_iter((0..9).map(|_| engine.transaction()));
+    all.iter_mut().for_each(|it| _ = reserve(it, b"a"));
+    let lines = [10, 10, 10, 10, 10, 100_000].map(|took_ns| {
+        engine.now_ns.update(|ns| ns + took_ns);
+        all.remove(0).finish();
+        engine.all.borrow().line(object(b'a').tag(), Access::Change)
+    });
+    assert_eq!(lines[3..5], [None, Some(Line { waiting: 3, each_ns: 10 })]);
+    assert_eq!(lines[5], Some(Line { waiting: 2, each_ns: 13 }));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
-    halfmoon_wire::broken::assert_found(&[(
-        "AttemptLosesPlace",
-        a_new_attempt_keeps_the_place_of_its_transaction,
-    )]);
+    halfmoon_wire::broken::assert_found(&[
+        ("AttemptLosesPlace", a_new_attempt_keeps_the_place_of_its_transaction),
+        ("ReadersClash", readers_share_an_object_and_a_writer_is_not_overtaken),
+        ("ClaimTooLong", each_claim_parses_however_many_objects_the_runs_have_had),
+    ]);
 }

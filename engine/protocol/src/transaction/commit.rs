@@ -6,7 +6,7 @@ use super::{Commit, Frame, Recorded, Run, Sight, outcome_in, recorded, writes};
 use crate::change::Writes;
 use crate::following::{Listing, Premises};
 use crate::payload::{Body, Followed};
-use crate::reservations::Reservation as _;
+use crate::reservations::{Access, Reservation as _};
 use crate::step_log::Logged;
 use crate::{Attempt, Object, Ops, ProtocolResult, Stop, checked};
 
@@ -147,9 +147,9 @@ fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool
 }
 
 /// Whether other transactions have reserved an object, or have a pending write of it (J8).
-pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, object: &Object) -> bool {
+pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, (object, access): (&Object, Access)) -> bool {
     let tag = object.tag();
-    let is_reserved = |it: &O::Reservation| it.is_contended(tag);
+    let is_reserved = |it: &O::Reservation| it.is_contended(tag, access);
     attempt.reservation.as_ref().is_some_and(is_reserved)
         || attempt.ops.pending().borrow().is_written(tag)
 }
@@ -160,7 +160,8 @@ fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
 
 /// Whether others want an object that the run has read and changed. They will hardly leave it as it is.
 fn has_rivals<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
-    frame.writes.keys().any(|object| frame.reads.contains(object) && is_wanted(attempt, object))
+    let mut changed = frame.writes.keys().filter(|object| frame.reads.contains(object));
+    changed.any(|object| is_wanted(attempt, (object, Access::Change)))
 }
 
 /// Reserves the objects. Returns whether something that the body has read has changed by then.
@@ -183,8 +184,8 @@ fn lose<O: Ops>(
 ) -> Commit {
     run.lost_following = run.lost_following.saturating_add(frame.predecessors().is_some().into());
     let must_reserve = attempt.reservation.as_mut().is_some_and(|reservation| reservation.lose());
-    attempt.to_reserve =
-        (must_reserve || !run.may_follow()).then(|| frame.objects().cloned().collect());
+    attempt.to_reserve = (must_reserve || !run.may_follow())
+        .then(|| frame.objects().map(|(it, access)| (it.clone(), access)).collect());
     run_again(attempt, run, winner.max(frame.cursor))
 }
 

@@ -10,6 +10,7 @@ use super::Open;
 use crate::following::{Predecessors, Version};
 use crate::ops::Value;
 use crate::payload::Stored;
+use crate::reservations::Access;
 use crate::{
     Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TXN_HELD_MAX_BYTES,
     TXN_RANGES_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
@@ -131,9 +132,11 @@ impl<V: Value> Frame<V> {
         used.read = used.read.or(used.written.is_none().then_some(exists));
     }
 
-    /// All objects that were read or written.
-    pub(super) fn objects(&self) -> impl Iterator<Item = &Object> + Clone {
-        self.reads.iter().chain(self.writes.keys().filter(|object| !self.reads.contains(object)))
+    /// All objects that were written or read, with what a reservation of them needs.
+    pub(super) fn objects(&self) -> impl Iterator<Item = (&Object, Access)> + Clone {
+        let only_read = self.reads.iter().filter(|object| !self.writes.contains_key(object));
+        let written = self.writes.keys().map(|object| (object, Access::Change));
+        written.chain(only_read.map(|object| (object, Access::Read)))
     }
 
     fn sum(&self, bytes: impl Fn(&Buffered<V>) -> usize) -> usize {

@@ -87,6 +87,11 @@ impl Stopwatch {
         self.idle_ns.update(|ns| ns + idle_ns);
     }
 
+    /// For how long functions have run until the last lap began or ended, in ns.
+    pub(crate) const fn function_ns(&self) -> u64 {
+        self.spent_ns[Stage::Function as usize].get()
+    }
+
     /// The times until now.
     pub(crate) fn read(&self, now_ns: u64) -> Option<Stages> {
         let us = |ns: u64| u32::try_from(ns / 1000).unwrap_or(u32::MAX);

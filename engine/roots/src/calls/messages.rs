@@ -57,6 +57,8 @@ pub struct Invoke {
     pub provenance: Provenance,
     /// When to answer.
     pub wait: Wait,
+    /// How long the client waits for the result, in ns, if it says so.
+    pub within_ns: Option<u64>,
     /// What the request says of its caller's trace.
     pub caller: Caller,
     /// The webhook for which the input was made, if it is the request to one.

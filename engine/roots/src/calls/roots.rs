@@ -37,7 +37,7 @@ use crate::base::hold::HoldEvent;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoke, Invoked, Wait};
 use crate::calls::seats::Seat;
-pub(crate) use contention::busy_object_problems;
+pub(crate) use contention::{busy_object_problems, losing_problems};
 pub(crate) use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
 pub(crate) use fresh::Credits;

@@ -17,6 +17,7 @@ mod missed;
 mod pages;
 mod requests;
 mod show;
+mod sweep;
 mod wakers;
 mod waves;
 
@@ -95,7 +96,8 @@ impl Sleepers {
                 continue;
             }
             self.keys.note(key, exists, record.seq());
-            self.pages.borrow_mut().note(key, exists, is_own, written_ns);
+            let is_watched = |mark: &[u8]| self.census.borrow().may_be_watched(mark);
+            self.pages.borrow_mut().note_all(key, exists, (is_own, written_ns), is_watched);
             self.census.borrow_mut().note(base, key, exists);
             admission.lines.note_write(key, exists);
             if exists && let Some(due) = wait::Due::parse(key) {
@@ -111,7 +113,8 @@ impl Sleepers {
     fn late_ns(&self, budgets: &Budgets, now_ns: u64) -> u64 {
         let pages = self.pages.borrow();
         let waits = |queue: Queue| queue.state == State::InLine || budgets.holds_back(queue);
-        let is_held_back = |topic| matches!(topic, Topic::Times(queue) if waits(queue));
+        let is_held_back =
+            |topic| topic == Topic::Sweep || matches!(topic, Topic::Times(queue) if waits(queue));
         let pages = pages.all.iter().filter(|(topic, _)| !is_held_back(**topic));
         let first_ns = pages.filter_map(|(_, page)| page.first_ns()).min();
         now_ns.saturating_sub(first_ns.unwrap_or(u64::MAX))

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use halfmoon_client::{AppendRequest, Appended};
 use halfmoon_host::NextVersion;
+use halfmoon_registry::Function;
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Consent, LeftBehind, Record, Registry, names, variables};
@@ -112,8 +113,9 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// Names the version of a deployment, and waits.
-    async fn pass(self, base: &Base, deploy: &Deploy) -> Result<(), NotDone> {
+    /// Names the version of a deployment, and waits. Fails if somebody has rolled one of its functions back
+    /// meanwhile, or has removed one: that command is the later one.
+    async fn pass(self, base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
         let current = |name: &str| {
             let name = FunctionName::new(&deploy.namespace, name).ok()?;
             base.registry.borrow().function(&name, SeqNum::MAX).map(|function| function.version)
@@ -121,8 +123,33 @@ impl Gate {
         let replaces =
             deploy.manifest.functions.iter().filter_map(|it| current(&it.name)).collect();
         let (namespace, version) = (deploy.namespace.clone(), deploy.version);
+        let (known, began) = (base.registry.borrow().binaries(), base.log.applied());
         self.stored.send(NextVersion { namespace, version, replaces }).ok();
-        self.opened.await.map_err(|_| NotDone::unavailable("its workers have not started"))
+        self.opened.await.map_err(|_| NotDone::unavailable("its workers have not started"))?;
+
+        // That may have happened at another engine.
+        tail_lease::renew(base).await?;
+        let registry = base.registry.borrow();
+        let is_taken_back = |name: &FunctionName| match registry.function(name, SeqNum::MAX) {
+            Some(Function { version: now, .. }) => {
+                *now != version
+                    && known.contains(now)
+                    && registry.deployment_of(name, *now) > Some(began)
+            }
+            None => registry.function(name, began).is_some(),
+        };
+        let names = deploy
+            .manifest
+            .functions
+            .iter()
+            .map(|it| FunctionName::new(&deploy.namespace, &it.name));
+        match names.flatten().find(is_taken_back).filter(|_| !broken!(ReleaseUndoesRollback)) {
+            Some(name) => Err(NotDone::refused(format!(
+                "{name} was rolled back or removed while this version was starting. If you still want this \
+                 version, repeat the command"
+            ))),
+            None => Ok(()),
+        }
     }
 }
 

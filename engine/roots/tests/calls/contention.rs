@@ -255,10 +255,43 @@ fn calls_that_wait_for_one_object_leave_their_workers_to_other_keys() {
 }
 
 #[test]
+fn a_call_that_cannot_pass_the_line_before_its_deadline_is_refused_at_once() {
+    let gates = Vec::from_iter((0..20).map(|_| Gate::default()));
+    let at_gates = gates.clone();
+    let next = Function::new("next", move |ctx, _| {
+        ctx.update("counters", "k", |old| {
+            // The first runs read 1.
+            old.filter(|old| old[0] > 1).inspect(|old| at_gates[usize::from(old[0])].pass());
+            add_one(old)
+        })
+    });
+    let (mut engine, slow) = SlowCall::start(next.timeout(Duration::from_secs(600)));
+    let _line = queue_up(&mut engine, "next", 15);
+    slow.second_run.open();
+    for gate in &gates[2..8] {
+        engine.until("the next body", |_| gate.arrived() > 0);
+        pass_time(&mut engine, Duration::from_millis(50));
+        gate.open();
+    }
+
+    let within = |ms: u64| Invoke {
+        within_ns: Some(ms * 1_000_000),
+        ..keyed("count", &ms.to_string(), b"")
+    };
+    let waits = engine.counted(|m| &m.turns_total);
+    let (hasty, patient) = (engine.invoke(within(200)), engine.invoke(within(30_000)));
+    engine.until("their waits", |engine| engine.counted(|m| &m.turns_total) >= waits + 2);
+    gates.iter().for_each(Gate::open);
+    assert!(matches!(engine.answer(hasty), Invoked::Overloaded(why) if why.contains("one object")));
+    assert_eq!(returned(&engine.answer(patient)), Some(&[18][..]));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     let follower: fn() = a_failure_for_what_a_refused_commit_has_written_does_not_count;
     assert_found(&[
         ("FailureOfFollowerCounts", follower),
+        ("LateCallWaits", a_call_that_cannot_pass_the_line_before_its_deadline_is_refused_at_once),
         ("LostRunCounts", a_lost_run_does_not_use_up_the_time_limit),
         (
             "BusyObjectTakesWorkers",

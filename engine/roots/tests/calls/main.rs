@@ -53,6 +53,7 @@ mod rounds;
 mod sagas;
 mod scans;
 mod seeds;
+mod starts;
 mod state_buffers;
 mod status;
 mod stops;
@@ -150,6 +151,8 @@ struct WorkerControl {
     apps: RefCell<BTreeMap<Version, App>>,
     /// The versions whose workers end before they say hello.
     failing: RefCell<BTreeSet<Version>>,
+    /// If set, all workers after so many end before they say hello.
+    living_max: Cell<Option<usize>>,
     /// The versions whose workers name an SDK that engines decline.
     outdated: RefCell<BTreeSet<Version>>,
     /// The workers that were started.
@@ -215,7 +218,12 @@ impl Spawner for ThreadWorkers {
         };
         events.send(Event::Started { id, pid: 1 }).unwrap();
         self.control.started.borrow_mut().push(id);
-        if self.control.failing.borrow().contains(&version) {
+        let is_too_many = self
+            .control
+            .living_max
+            .get()
+            .is_some_and(|max| self.control.started.borrow().len() > max);
+        if is_too_many || self.control.failing.borrow().contains(&version) {
             return events.send(Event::Exited { id, how: "exit status: 127".to_owned() }).unwrap();
         }
         let within = program.start_within(within);
@@ -599,6 +607,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
         id,
         keyed: true,
         is_retry: false,
+        within_ns: None,
         known_ids: Vec::new(),
         function,
         input: input.to_vec(),

@@ -351,8 +351,23 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
 }
 
 #[test]
+fn the_marks_that_nobody_watches_are_deleted_together() {
+    let charge = Function::new("f", |ctx, _| {
+        ctx.transaction(|txn| (0..20).try_for_each(|key| txn.write("promises", [key], "1")))?;
+        Ok(Vec::new())
+    });
+    let mut engine = TestEngine::with_waits(app_with(charge));
+    engine.until("the census", |engine| engine.inner.unfinished_of_cluster() == 0);
+    engine.result("f", "key", b"");
+    engine.until("the sweep", |engine| engine.wait_keys().is_empty());
+    let changes = engine.entries().into_iter().filter(|it| matches!(it.body, Body::Change { .. }));
+    assert_eq!(changes.count(), 1);
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
+        ("EachMarkUrgent", the_marks_that_nobody_watches_are_deleted_together),
         (
             "HeirSuspends",
             a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full,

@@ -61,6 +61,9 @@ enum NextMessage {
     Long(LongMessage),
 }
 
+/// The slow starts of so many versions are remembered that are not deployed.
+const SLOW_STARTS_SPARE: usize = 64;
+
 impl Host for Workers {
     fn acquire(self: Rc<Self>, request: WorkerRequest) -> Acquiring {
         Box::pin(async move {
@@ -78,7 +81,8 @@ impl Host for Workers {
     }
 
     fn problems(&self) -> Vec<String> {
-        self.blame.borrow().problems().chain(self.memory_problem()).collect()
+        let dying = self.deaths.borrow().problems(self.now.get());
+        self.blame.borrow().problems().chain(self.memory_problem()).chain(dying).collect()
     }
 
     fn exchange(&self, offers: Offers) -> Heard {
@@ -88,7 +92,10 @@ impl Host for Workers {
     fn deployed(&self, binaries: &BTreeSet<Version>) {
         self.blame.borrow_mut().note_deployed(binaries);
         self.forget_start_errors(binaries);
-        self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
+        // A release that was refused for its slow start gets more time when it is repeated.
+        if self.slow_starts.borrow().len() > binaries.len() + SLOW_STARTS_SPARE {
+            self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
+        }
         let processes = self.processes.borrow();
         let running = processes.values().map(|process| process.version);
         self.spawner.keep(binaries.iter().copied().chain(running).collect());

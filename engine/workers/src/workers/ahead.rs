@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use halfmoon_host::{AcquireError, NextVersion, Readiness};
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::broken;
 
 use super::{Admission, Workers};
 use crate::pool::WorkerId;
@@ -25,6 +26,11 @@ pub(super) struct Ahead {
     /// The workers that it has had so far.
     workers: BTreeSet<WorkerId>,
     asked_at: Duration,
+    /// Why one of them has ended by itself before its first call.
+    death: Option<String>,
+    /// The workers that were starting when the first one was killed for being slow. Their loss does not
+    /// count.
+    slow: BTreeSet<WorkerId>,
 }
 
 impl Workers {
@@ -40,7 +46,8 @@ impl Workers {
             None if all.len() >= STARTS_MAX => return Readiness::Starting { ready: 0 },
             None => {
                 let needed = self.pool.borrow().needed_by(next);
-                Ahead { next: next.clone(), needed, workers: BTreeSet::new(), asked_at: now }
+                let (next, workers) = (next.clone(), BTreeSet::new());
+                Ahead { next, needed, workers, asked_at: now, death: None, slow: BTreeSet::new() }
             }
         };
         let readiness = self.go_on_with(&mut ahead);
@@ -50,16 +57,43 @@ impl Workers {
         readiness
     }
 
-    /// After one worker is lost, no further one is started. The program may need a port or a lock for itself.
-    fn go_on_with(&self, Ahead { next, needed, workers, .. }: &mut Ahead) -> Readiness {
+    /// Notes that a worker has ended by itself, without a call.
+    pub(super) fn note_death_ahead(&self, id: WorkerId, why: &str) {
+        for ahead in self.ahead.borrow_mut().iter_mut().filter(|it| it.workers.contains(&id)) {
+            ahead.death.get_or_insert_with(|| why.to_owned());
+        }
+    }
+
+    /// Notes that a worker is killed for its slow start. The next one has twice the time, so it is tried.
+    pub(super) fn note_slow_ahead(&self, id: WorkerId) {
+        for ahead in self.ahead.borrow_mut().iter_mut().filter(|it| it.workers.contains(&id)) {
+            if ahead.slow.is_empty() && !broken!(SlowStartRefused) {
+                let all = self.pool.borrow().workers_of(&ahead.next).into_iter();
+                ahead.slow.extend(all.filter(|(_, is_ready)| !is_ready).map(|(id, _)| id));
+                ahead.workers.retain(|it| !ahead.slow.contains(it));
+            }
+        }
+    }
+
+    /// After one worker is lost, no further one is started.
+    fn go_on_with(
+        &self,
+        Ahead { next, needed, workers, death, slow, .. }: &mut Ahead,
+    ) -> Readiness {
         let mut pool = self.pool.borrow_mut();
         let before = pool.workers_of(next);
         let lost = workers.iter().copied().find(|id| before.iter().all(|(it, _)| it != id));
         pool.start_ahead(next, if lost.is_some() { 0 } else { *needed });
 
         let present = pool.workers_of(next);
-        workers.extend(present.iter().map(|(id, _)| *id));
+        workers.extend(present.iter().map(|(id, _)| *id).filter(|id| !slow.contains(id)));
         let ready = Vec::from_iter(present.iter().filter(|(_, is_ready)| *is_ready));
+        if let Some(why) =
+            death.as_ref().filter(|_| !ready.is_empty() && !broken!(DyingReleaseGoesLive))
+        {
+            let why = format!("one of its workers runs, but another does not: {why}");
+            return Readiness::Failed(AcquireError::DoesNotStart(why));
+        }
         match (ready.first(), lost) {
             (Some((id, _)), _) if ready.len() >= present.len().min(*needed) => {
                 Readiness::Ready { pid: self.processes.borrow().get(id).and_then(|it| it.pid) }

@@ -59,7 +59,7 @@ impl Workers {
         process.has_exited = true;
         self.pool.borrow_mut().close(id);
         if self.admission.get() != Admission::Nothing {
-            self.report_death(process, why);
+            self.report_death(id, process, why);
         }
 
         // Messages that the process has sent before its end still count.
@@ -73,7 +73,7 @@ impl Workers {
     }
 
     /// Reports a process that has ended though the engine still needed it.
-    fn report_death(&self, process: &WorkerProcess, why: &str) {
+    fn report_death(&self, id: WorkerId, process: &WorkerProcess, why: &str) {
         if process.channel.lacks_thread(Slot::FIRST) {
             let error = AcquireError::Lacks(WorkerLost::NoThread.to_string());
             self.start_errors.borrow_mut().insert(process.version, error);
@@ -83,6 +83,10 @@ impl Workers {
         let running = process.first_invocation().map(|first| first.function.to_string());
         let invocations = process.invocations.len();
         tracing::warn!(pid = process.pid, running, invocations, "a worker died: {why}");
+        self.deaths.borrow_mut().note(process.version, self.now.get());
+        if invocations == 0 && process.lost_for_memory.is_none() {
+            self.note_death_ahead(id, &process.label.with_last_lines(why.to_owned()));
+        }
 
         if !process.channel.is_greeted() {
             let why =

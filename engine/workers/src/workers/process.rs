@@ -104,6 +104,8 @@ pub(super) struct RunningInvocation {
     unanswered: SmallVec<[u64; 4]>,
     /// An operation that is done, and whose answer leaves with that to the commit behind it.
     done_before_commit: Option<u64>,
+    /// The number of lines that the function has logged since it has last begun a run of a transaction.
+    lines_of_run: u32,
     /// Wakes the session.
     pub(super) notify: Rc<Notify>,
     /// Whether a value found no room in the worker for too long.
@@ -142,6 +144,7 @@ impl RunningInvocation {
             messages: VecDeque::new(),
             unanswered: SmallVec::new(),
             done_before_commit: None,
+            lines_of_run: 0,
             notify,
             lacks_room: false,
             is_abandoned: false,
@@ -227,6 +230,7 @@ impl WorkerProcess {
                 WorkerMessage::Log(level, mut text) => {
                     self.label.masks.get().inspect(|masks| masks.hide(&mut text));
                     log(level, &invocation.instance, &text, &self.label);
+                    invocation.lines_of_run = invocation.lines_of_run.saturating_add(1);
                     continue;
                 }
                 WorkerMessage::Function(message) => message,
@@ -247,6 +251,7 @@ impl WorkerProcess {
                 Message::Ask(id, Operation::Secret { .. }) => invocation.unanswered.push(*id),
                 Message::Ask(id, operation) => {
                     invocation.unanswered.push(*id);
+                    invocation.lines_of_run *= u32::from(!matches!(operation, Operation::TxnBegin));
                     invocation.is_sending = matches!(
                         operation,
                         Operation::SideEffectBegin
@@ -294,6 +299,14 @@ impl WorkerProcess {
         outcome: &Outcome<'_>,
     ) -> Result<(), SendError> {
         if let Some(invocation) = self.invocations.get_mut(&slot) {
+            if matches!(outcome, Outcome::Conflict) && invocation.lines_of_run > 0 {
+                let lines = std::mem::take(&mut invocation.lines_of_run);
+                let text = format!(
+                    "this run of the transaction does not count, and nor do its lines ({lines}): they may \
+                     show values that were never committed"
+                );
+                log(Level::Info, &invocation.instance, &text, &self.label);
+            }
             if let Some(earlier) = invocation.done_before_commit.take()
                 && !broken!(HeldAnswerLost)
             {

@@ -182,6 +182,7 @@ impl Workers {
         let why = label.with_last_lines(format!("it sent no hello within {} s", within.as_secs()));
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));
+        self.note_slow_ahead(id);
         self.kill(id);
     }
 }

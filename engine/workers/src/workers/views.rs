@@ -10,7 +10,8 @@
 //! - V5. The system takes memory back only as a whole, with the last worker that has it. So a namespace gives
 //!   its memory back by *retiring* it: its workers are replaced, and the new ones get new memory. That
 //!   happens if another namespace lacks room, and this one is idle. It also happens if a call of another
-//!   namespace has no room anywhere else.
+//!   namespace has no room anywhere else. Once in a while, it happens for a namespace that keeps copying
+//!   values although it has less than its even share.
 //! - V6. Retired memory goes on serving the calls that run. It has a bound of its own, so nobody waits for
 //!   it.
 
@@ -37,6 +38,8 @@ const NAMESPACES_WITH_RETIRED: usize = NAMESPACES_IN_FULL + 1;
 /// A namespace is idle if it has not read a view for this long (V5). New workers cost far more than a copy,
 /// so namespaces that take turns must not replace each other's all the time.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
+/// A namespace with less than its even share gets room after so many copies (V5).
+const COPIES_MAX: u32 = 4;
 /// How often the pool is asked to replace the workers that still have retired memory.
 const REPLACE_EVERY: Duration = Duration::from_millis(100);
 /// The most places of one namespace. Each read searches them.
@@ -58,6 +61,8 @@ pub(super) struct AllViews {
     now: Cell<Duration>,
     /// When the workers with retired memory are replaced next.
     replace_at: Cell<Duration>,
+    /// Before this time, no further namespace gets its even share (V5).
+    evened_until: Cell<Duration>,
     metrics: Arc<Metrics>,
 }
 
@@ -73,6 +78,8 @@ pub(super) struct Views {
     reads: u64,
     /// When the last one was.
     read_at: Duration,
+    /// How many values in a row have found no room because of the other namespaces.
+    copies: u32,
     is_retired: bool,
     all: Rc<AllViews>,
 }
@@ -122,6 +129,7 @@ impl AllViews {
             retired_bytes: Cell::new(0),
             now: Cell::default(),
             replace_at: Cell::default(),
+            evened_until: Cell::default(),
             metrics,
         })
     }
@@ -145,6 +153,7 @@ impl AllViews {
             places: Vec::new(),
             reads: 0,
             read_at: self.now.get(),
+            copies: 0,
             is_retired: false,
             all: Rc::clone(self),
         }));
@@ -274,9 +283,13 @@ impl Views {
                 continue;
             }
             let free = self.places.iter().enumerate().filter(|(_, place)| !place.is_held());
-            let (oldest, _) = free.min_by_key(|(_, place)| place.last_read)?;
-            self.places.remove(oldest);
+            match free.min_by_key(|(_, place)| place.last_read).map(|(index, _)| index) {
+                Some(oldest) => drop(self.places.remove(oldest)),
+                None if self.take_even_share(capacity) => {}
+                None => return None,
+            }
         };
+        self.copies = 0;
 
         let added = (offset + capacity).saturating_sub(self.used_bytes);
         self.used_bytes += added;
@@ -293,6 +306,20 @@ impl Views {
             Place { offset, capacity, stored, patches: Vec::new(), hold, last_read: 0 },
         );
         Some(index)
+    }
+
+    /// Notes that a place of this size has no room. Returns whether another namespace has to give some (V5).
+    fn take_even_share(&mut self, capacity: usize) -> bool {
+        let (all, now) = (&self.all, self.all.now.get());
+        let even = NAMESPACES_IN_FULL * self.capacity / all.of_namespaces.borrow().len().max(1);
+        let is_short = self.lacks_share(capacity) && self.used_bytes < even;
+        self.copies = if is_short { self.copies.saturating_add(1) } else { 0 };
+        let is_due = self.copies > COPIES_MAX && now >= all.evened_until.get();
+        let is_taken = is_due && all.retire(Duration::ZERO, capacity.min(even));
+        if is_taken {
+            all.evened_until.set(now + IDLE_AFTER);
+        }
+        is_taken
     }
 
     fn unheld_bytes(&self) -> usize {

@@ -9,8 +9,9 @@ use halfmoon_wire::InstanceId;
 use tokio::sync::oneshot;
 
 use super::Client;
+use crate::plan::Scenario;
 use crate::time::MILLI;
-use crate::work::programs::{self, BANK, Program, decode_number, sized_value};
+use crate::work::programs::{self, BANK, BATCH, Program, decode_number, sized_value};
 
 /// The longest pause before the client does the next thing, in ns.
 const PAUSE_MAX_NS: u64 = 40 * MILLI;
@@ -48,6 +49,9 @@ impl Client {
     pub(super) async fn use_tables_from_outside(mut self) {
         while !self.work.is_stopped.get() {
             self.pause().await;
+            if self.work.plan.scenario == Scenario::Contention {
+                self.open_batches().await;
+            }
             match self.random.below(8) {
                 0..3 => self.write_in_turns().await,
                 3 | 4 => self.read_left_object().await,
@@ -55,6 +59,16 @@ impl Client {
                 6 => self.export_while_deleting().await,
                 _ => self.export_again().await,
             };
+        }
+    }
+
+    /// Keeps changing an object that slow transactions read, for far longer than they take.
+    async fn open_batches(&mut self) {
+        let until_ns = self.engine.executor().now_ns() + 300 * MILLI;
+        while !self.work.is_stopped.get() && self.engine.executor().now_ns() < until_ns {
+            let value = Some(self.random.draw().to_le_bytes().to_vec());
+            self.write(SHARED.to_owned(), vec![Object { key: BATCH.to_vec(), value }]).await;
+            self.engine.executor().sleep(MILLI).await;
         }
     }
 

@@ -171,16 +171,21 @@ fn install_by_hand(
 
 /// The process ids of all nodes and of etcd.
 pub(super) fn processes(machines: &Machines) -> anyhow::Result<Vec<String>> {
+    processes_on(machines, HOSTS)
+}
+
+fn processes_on(machines: &Machines, hosts: [u8; 3]) -> anyhow::Result<Vec<String>> {
     let show = "systemctl show --property=MainPID 'halfmoon@*' etcd";
-    HOSTS.iter().map(|number| machines.run_on(*number, show)).collect()
+    hosts.iter().map(|number| machines.run_on(*number, show)).collect()
 }
 
 /// Checks that `upgrade.yml` restarts no node without [`FULL_STOP`], and names it.
 fn check_upgrade_is_refused(playbooks: &Playbooks, machines: &Machines) -> anyhow::Result<()> {
-    let before = processes(machines)?;
+    let running = || processes_on(machines, [HOSTS[0], HOSTS[1], NEW]);
+    let before = running()?;
     let refused = playbooks.play("upgrade.yml", &[])?;
     let names_way = !refused.is_ok && refused.output.contains(FULL_STOP[1]);
     anyhow::ensure!(names_way, "the upgrade is not refused: {}", refused.output);
-    anyhow::ensure!(processes(machines)? == before, "a node has restarted");
+    anyhow::ensure!(running()? == before, "a node has restarted");
     Ok(())
 }

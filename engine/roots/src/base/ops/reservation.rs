@@ -7,7 +7,7 @@ use std::rc::Rc;
 use halfmoon_client::AppendRequest;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::Object;
-use halfmoon_protocol::reservations::{self, ClaimRecord, Place};
+use halfmoon_protocol::reservations::{self, ClaimRecord, Line, Place};
 use halfmoon_wire::{SeqNum, Tag};
 
 use super::OpsError;
@@ -33,8 +33,15 @@ impl reservations::ReservationIo for EngineReservationIo {
         self.base.executor.sleep_until(at_ns)
     }
 
-    fn pause(&self, object: &Object) -> ObjectWait {
+    fn can_claim_reads(&self) -> bool {
+        self.base.has_safe_defaults()
+    }
+
+    fn pause(&self, object: &Object, line: Option<Line>) -> ObjectWait {
         count(&self.base.metrics.turns_total);
+        if let Some(line) = line {
+            self.base.busy_objects.check_deadline(&self.tree, object, line, self.base.now_ns());
+        }
         ObjectWait::begin(&self.base.executor, &self.tree, Rc::new(object.clone()))
     }
 

@@ -23,6 +23,8 @@ const WAITING_MAX: usize = 1024;
 /// `status` names an object for which a call has waited this long, in ns, but no more than so many.
 const SHOWN_AFTER_NS: u64 = 1_000_000_000;
 const SHOWN_MAX: usize = 5;
+/// It names a function of which a call has lost so many runs in a row. Turns end that after three or four.
+const LOSSES_SHOWN: u32 = 10;
 
 /// Waits for the commits that the open transactions of a lost attempt have followed. Returns whether one of
 /// them has failed. The attempt has then seen what has never happened (J7 in the protocols).
@@ -38,11 +40,22 @@ pub(super) async fn has_followed_in_vain(root: &Root) -> bool {
 /// Lets a root wait for a busy object, without a worker. Returns what follows.
 pub(super) async fn wait_outside(calls: &Calls, root: &Root) -> Setback {
     let (base, tree) = (&calls.base, &root.tree);
-    let (object, permits) = match &*tree.contention.standing.borrow() {
+    let may_be_refused = root.is_from_client && has_client(root, false) && !has_effects(base, root);
+    let refusal = || {
+        let function = root.function_name();
+        Setback::QueueFull(format!(
+            "more calls of {function} want one object than it can serve in time"
+        ))
+    };
+    let (object, permits) = match &mut *tree.contention.standing.borrow_mut() {
         Standing::Outside { object, permits } => (Rc::clone(object), *permits),
+        standing @ Standing::TooLate { .. } => {
+            *standing = Standing::Unconcerned;
+            tree.contention.deadline_ns.take();
+            return if may_be_refused { refusal() } else { Setback::Waited };
+        }
         Standing::Unconcerned | Standing::Admitted { .. } => return Setback::Waited,
     };
-    let may_be_refused = root.is_from_client && has_client(root, false) && !has_effects(base, root);
     let mut is_refused = may_be_refused
         && !calls.admission.borrow_mut().busy_crowds.admit(&object.tag(), base.now_ns());
 
@@ -63,11 +76,7 @@ pub(super) async fn wait_outside(calls: &Calls, root: &Root) -> Setback {
     tree.contention.standing.replace(Standing::Admitted { object: object.tag(), permits });
     tree.precedence.take();
     if is_refused {
-        let why = format!(
-            "more calls of {} want one object than it can serve in time",
-            root.function_name()
-        );
-        return Setback::QueueFull(why);
+        return refusal();
     }
     rest::start_over_at_end(base, root);
     Setback::Waited
@@ -78,8 +87,9 @@ pub(super) async fn wait_outside(calls: &Calls, root: &Root) -> Setback {
 pub(super) struct Survey {
     /// The functions of which a call has waited long for a worker.
     without_worker: BTreeSet<FunctionName>,
-    /// The number of calls that wait for each object on their workers, by their functions.
-    waiting: BTreeMap<(Tag, FunctionName), usize>,
+    /// The number of calls that wait for each object on their workers, by their functions, and whether one of
+    /// them has waited long.
+    waiting: BTreeMap<(Tag, FunctionName), (usize, bool)>,
     busy: BTreeSet<Tag>,
 }
 
@@ -93,21 +103,39 @@ impl Survey {
             self.without_worker.insert(root.function_name());
         }
         let Some(object) = tree.contention.awaited() else { return };
+        let is_long = tree.present_reservation_wait_ns(now_ns) >= LONG_WAIT_NS;
         if !tree.contention.is_outside() {
-            *self.waiting.entry((object.tag(), root.function_name())).or_default() += 1;
-        } else if tree.present_reservation_wait_ns(now_ns) >= LONG_WAIT_NS {
+            let (calls, has_long) =
+                self.waiting.entry((object.tag(), root.function_name())).or_default();
+            (*calls, *has_long) = (*calls + 1, *has_long || is_long);
+        } else if is_long {
             self.busy.insert(object.tag());
         }
     }
 
     pub(super) fn busy_objects(mut self) -> BTreeSet<Tag> {
-        for ((object, function), calls) in self.waiting {
-            if calls >= WAITING_MAX || calls > 1 && self.without_worker.contains(&function) {
+        for ((object, function), (calls, has_long)) in self.waiting {
+            if calls >= WAITING_MAX
+                || calls > 1 && has_long && self.without_worker.contains(&function)
+            {
                 self.busy.insert(object);
             }
         }
         self.busy
     }
+}
+
+/// A problem for each function of which a call keeps losing.
+pub(crate) fn losing_problems(calls: &Calls) -> Vec<String> {
+    let (roots, me) = (calls.roots.borrow(), calls.base.me.engine);
+    let losing = roots.values().filter(|root| root.tree.contention.losses.get() >= LOSSES_SHOWN);
+    let functions = BTreeSet::from_iter(losing.map(|root| root.function_name()));
+    let describe = |function| {
+        format!(
+            "engine {me} has calls of {function} whose transactions keep losing to other writers"
+        )
+    };
+    functions.into_iter().take(SHOWN_MAX).map(describe).collect()
 }
 
 /// A problem for each object for which calls wait long. Those with the most calls come first.

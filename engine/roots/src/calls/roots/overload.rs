@@ -107,7 +107,7 @@ fn busy_object(root: &Root) -> Option<Tag> {
     match &*root.tree.contention.standing.borrow() {
         Standing::Unconcerned => None,
         Standing::Outside { object, .. } => Some(object.tag()),
-        Standing::Admitted { object, .. } => Some(*object),
+        Standing::TooLate { object } | Standing::Admitted { object, .. } => Some(*object),
     }
 }
 

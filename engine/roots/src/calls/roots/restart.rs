@@ -224,6 +224,7 @@ async fn same_request(
         id,
         keyed: true,
         is_retry: true,
+        within_ns: None,
         known_ids: Vec::new(),
         function: beginning.init.function.clone(),
         input: input.bytes().to_vec(),

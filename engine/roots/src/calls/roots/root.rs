@@ -189,8 +189,9 @@ impl Root {
             Origin::Log => (None, Keyed::Unknown),
         };
 
-        let mut known_ids = Vec::new();
+        let (mut known_ids, mut within_ns) = (Vec::new(), None);
         if let Origin::Client { invoke, .. } = &origin {
+            within_ns = invoke.within_ns;
             // The state store may have the result of this call under another id.
             let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
             if others.clone().next().is_some() {
@@ -198,6 +199,8 @@ impl Root {
             }
         }
 
+        let tree = Tree::new(known_ids, now_ns);
+        tree.contention.deadline_ns.set(within_ns.map(|within_ns| now_ns + within_ns));
         let positions = Positions::all(horizon.get());
         let function = requested.as_ref().map(|requested| requested.function.clone());
         let is_from_client = matches!(origin, Origin::Client { .. });
@@ -218,7 +221,7 @@ impl Root {
             whereabouts: Cell::new(Whereabouts::Task),
             entry: RefCell::default(),
             span: Cell::new(None),
-            tree: Tree::new(known_ids, now_ns),
+            tree,
 
             began_ns: now_ns,
             life: RefCell::default(),

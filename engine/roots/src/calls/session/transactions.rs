@@ -74,6 +74,7 @@ impl Session {
             }
             Commit::Again => {
                 count(&self.calls.base.metrics.transaction_runs_lost_total);
+                self.tree.contention.losses.update(|losses| losses.saturating_add(1));
                 // A lost run does not use up the function's time.
                 if !broken!(LostRunCounts) {
                     let watch = &self.plan.watch;

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use halfmoon_host::sync::give_way;
+use halfmoon_wire::broken;
 use halfmoon_wire::wait::line::Standing;
 use halfmoon_wire::wait::{self, Due, State};
 
@@ -20,9 +21,20 @@ pub(super) struct Census {
     counted_before: Vec<u8>,
     /// The holders and the waiters of each queue, by its hash.
     pub(super) members: BTreeMap<u64, [u64; 2]>,
+    /// The number of watchers, by the first bits of their objects' marks. It is empty before the first one.
+    watchers: Vec<u32>,
 }
 
-const END: [u8; 1] = [wait::STANDING + 1];
+/// So many bits select a count of watchers. The counts take 1 MiB.
+const WATCHERS_BITS: u32 = 18;
+
+/// The index of the count for a mark, or for the key of one of its watchers.
+fn index_of(key: &[u8]) -> usize {
+    let bits = key.get(1..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
+    (u32::from_be_bytes(bits) >> (u32::BITS - WATCHERS_BITS)) as usize
+}
+
+const END: [u8; 1] = [wait::WATCH + 1];
 
 impl Census {
     /// Notes a write of the log.
@@ -40,7 +52,18 @@ impl Census {
             let count =
                 &mut self.members.entry(line.queue).or_default()[usize::from(member.is_waiter)];
             *count = if has_come { *count + 1 } else { count.saturating_sub(1) };
+        } else if key.first() == Some(&wait::WATCH) {
+            self.watchers.resize(1 << WATCHERS_BITS, 0);
+            let count = &mut self.watchers[index_of(key)];
+            *count = count.saturating_add_signed(if has_come { 1 } else { -1 });
         }
+    }
+
+    /// Whether the object with this mark may have watchers. That only decides how soon an engine looks.
+    pub(super) fn may_be_watched(&self, mark: &[u8]) -> bool {
+        !self.is_complete()
+            || self.watchers.get(index_of(mark)).is_some_and(|count| *count > 0)
+            || broken!(EachMarkUrgent)
     }
 
     /// Whether all sleepers are counted.
@@ -51,7 +74,7 @@ impl Census {
 
 /// Counts all sleepers.
 pub(super) async fn run(calls: Rc<Calls>) {
-    for kind in [wait::DUE, wait::STANDING] {
+    for kind in [wait::DUE, wait::STANDING, wait::WATCH] {
         let (mut from, end) = (vec![kind], [kind + 1]);
         while from != end {
             let page = list_patiently(&calls, &from, &end).await;

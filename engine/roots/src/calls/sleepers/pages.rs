@@ -8,6 +8,10 @@
 //!   skipping deleted keys.
 //! - K3. An engine acts at once on the keys that it has written itself, and a little later on all others.
 //! - K4. The time in a key may be wrong ([`super::corrections`]). A key that is in doubt is ripe at once.
+//! - K5. The marks of objects have two pages. Those that may have watchers are acted on at once. All marks
+//!   are *swept* a little later, many at a time. So writes that nobody waits for delay no wake.
+//! - K6. Marks have no order. If they do not fit their page, it goes through them in *laps*, and leaves most
+//!   new ones to the next lap. So no mark waits for longer than that, whatever its key is.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +28,12 @@ const PAGE_KEYS_MAX: usize = 1024;
 /// How long an engine leaves a key to the engine that has written it, in ns.
 const OTHERS_AFTER_NS: u64 = 50_000_000;
 
+/// How long a mark has to be left alone before it is swept, in ns. One that is written again meanwhile would
+/// keep the others of its record from being deleted.
+const SWEPT_AFTER_NS: u64 = 20_000_000;
+/// One that is written all the time is looked at this often, in ns. The count of its watchers may be too low.
+const SWEPT_WITHIN_NS: u64 = 500_000_000;
+
 /// The time of a listed key is in doubt if it is further ahead than this, in ns (K4). A page whose keys are
 /// this far off is seldom filled.
 pub(super) const FAR_AHEAD_NS: u64 = 60_000_000_000;
@@ -35,7 +45,10 @@ pub(super) enum Topic {
     Times(Queue),
     /// The ready roots of the function with this hash.
     Ready(u64),
+    /// The marks of objects that may have watchers (K5).
     Marks,
+    /// All marks of objects.
+    Sweep,
     /// The marks of the lines of the queue with this hash. They lie among those of all other queues.
     LineMarks(u64),
 }
@@ -56,6 +69,9 @@ pub(super) struct Page {
     /// The topic's keys end before this one.
     end: Vec<u8>,
     is_being_filled: bool,
+    /// Since when the marks are due that the page has left out: those for this lap, and for the next one
+    /// (K6).
+    left_out_ns: [Option<u64>; 2],
     /// Whether the time of some key may not be trusted. Then the keys do not ripen in their order.
     has_distrusted: bool,
     /// The number of keys on which the engine acts now.
@@ -115,7 +131,7 @@ impl Topic {
         match self {
             Self::Times(queue) => queue.prefix(),
             Self::Ready(function) => Ready::prefix(function),
-            Self::Marks => vec![wait::MARK],
+            Self::Marks | Self::Sweep => vec![wait::MARK],
             Self::LineMarks(_) => vec![wait::LINE_MARK],
         }
     }
@@ -137,7 +153,15 @@ impl Pages {
             let (first, end) = (topic.prefix(), end_of(&topic.prefix()));
             let known_before = if self.are_all_found { end.clone() } else { first };
             let (keys, is_being_filled, has_distrusted) = (BTreeMap::new(), false, false);
-            Page { keys, known_before, end, is_being_filled, has_distrusted, under_way: 0 }
+            Page {
+                keys,
+                known_before,
+                end,
+                is_being_filled,
+                left_out_ns: [None; 2],
+                has_distrusted,
+                under_way: 0,
+            }
         })
     }
 
@@ -156,13 +180,46 @@ impl Pages {
         })
     }
 
-    /// Notes a write of the log, whose record has this timestamp.
-    pub(super) fn note(&mut self, key: &[u8], exists: bool, is_own: bool, written_ns: u64) {
+    /// Notes a write of the log: whether this engine has made it, and the timestamp of its record.
+    pub(super) fn note_all(
+        &mut self,
+        key: &[u8],
+        exists: bool,
+        (is_own, written_ns): (bool, u64),
+        may_be_watched: impl FnOnce(&[u8]) -> bool,
+    ) {
+        if Topic::of(key) != Some(Topic::Marks) {
+            return self.note(key, exists, is_own, written_ns);
+        }
+        if !exists {
+            [Topic::Marks, Topic::Sweep]
+                .into_iter()
+                .for_each(|it| _ = self.of(it).keys.remove(key));
+            return;
+        }
+        if may_be_watched(key) {
+            self.of(Topic::Marks).note_mark(key, Plan::new(written_ns, is_own));
+        }
+        let new = Plan::new(written_ns.saturating_add(SWEPT_AFTER_NS), is_own);
+        if let Some(plan) = self.of(Topic::Sweep).note_mark(key, new) {
+            plan.at_ns = new.at_ns.min(plan.due_ns.saturating_add(SWEPT_WITHIN_NS));
+        }
+    }
+
+    /// Has the watchers of a mark told that a sweep has found, unless it is gone.
+    pub(super) fn note_watched(&mut self, mark: &[u8], now_ns: u64) {
+        if self.of(Topic::Sweep).has(mark) {
+            self.of(Topic::Marks).note_mark(mark, Plan::new(now_ns, true));
+        }
+    }
+
+    /// Notes a write of a key that is no mark of an object.
+    fn note(&mut self, key: &[u8], exists: bool, is_own: bool, written_ns: u64) {
         let Some(page) = Topic::of(key).map(|topic| self.of(topic)) else { return };
         if !exists {
             page.keys.remove(key);
         } else if *key < *page.known_before {
-            // A mark that is written again stays due. That of a line goes to its last writer.
+            // The mark of a line goes to its last writer.
             let new = Plan::new(time_in(key).unwrap_or(written_ns), is_own);
             let plan = page.keys.entry(key.to_vec()).or_insert(new);
             if key.starts_with(&[wait::LINE_MARK]) {
@@ -203,9 +260,32 @@ impl Plan {
 }
 
 impl Page {
+    /// Notes a write of an object's mark. One that is written again stays due. Returns its plan, unless it is
+    /// left to the next lap (K6).
+    fn note_mark(&mut self, key: &[u8], new: Plan) -> Option<&mut Plan> {
+        // New marks alone must leave the page short enough to be filled.
+        let part = if self.is_in_lap() && !broken!(NewMarksStopLap) { 4 } else { 1 };
+        let has_room = self.keys.len() < PAGE_KEYS_MAX / part;
+        if !has_room && !self.keys.contains_key(key) {
+            self.left_out_ns[usize::from(*key < *self.known_before)].get_or_insert(new.due_ns);
+            return None;
+        }
+        Some(self.keys.entry(key.to_vec()).or_insert(new))
+    }
+
+    fn is_in_lap(&self) -> bool {
+        self.left_out_ns[1].is_some() || self.known_before < self.end
+    }
+
     /// Begins to fill the page, if it is half empty and its topic may have more keys. Returns the range of
     /// keys to list (K2).
     pub(super) fn begin_fill(&mut self) -> Option<(Vec<u8>, Vec<u8>)> {
+        if self.known_before == self.end {
+            self.left_out_ns = [self.left_out_ns[1], None];
+            if self.left_out_ns[0].is_some() {
+                self.known_before = vec![wait::MARK];
+            }
+        }
         let is_short = self.keys.len() < PAGE_KEYS_MAX / 2 && self.known_before < self.end;
         let begins = is_short && !self.is_being_filled;
         self.is_being_filled |= begins;
@@ -225,7 +305,7 @@ impl Page {
             if plan.due_ns > now_ns.saturating_add(FAR_AHEAD_NS) && !broken!(ListedTimeTrusted) {
                 self.has_distrusted |= plan.doubt(now_ns);
             }
-            self.keys.insert(key, plan);
+            self.keys.entry(key).or_insert(plan);
         }
         self.known_before = listed.end;
         self.drop_surplus();
@@ -247,7 +327,7 @@ impl Page {
         while self.keys.len() > PAGE_KEYS_MAX
             && let Some((last, _)) = self.keys.pop_last()
         {
-            self.known_before = last;
+            self.known_before = last.min(std::mem::take(&mut self.known_before));
         }
     }
 
@@ -270,13 +350,17 @@ impl Page {
             } else {
                 others.push((key, plan));
             }
-            if own.len() > max {
+            if own.len() > max && !key.starts_with(&[wait::MARK]) {
                 break;
             }
         }
 
         let first = random.checked_rem(others.len()).unwrap_or(0);
         others.rotate_left(first);
+        // K6
+        if own.first().is_some_and(|(key, _)| key.starts_with(&[wait::MARK])) {
+            own.sort_by_key(|(_, plan)| plan.at_ns);
+        }
         if own.len() + others.len() > max {
             next_ns = Some(now_ns);
         }
@@ -324,9 +408,11 @@ impl Page {
     }
 
     /// Notes that all watchers of a mark were told at this time. The mark of an object that is written all
-    /// the time is never deleted, and must not count as late for that.
+    /// the time is never deleted, and must not count as late for that. In a lap, it makes room (K6).
     pub(super) fn note_told(&mut self, mark: &[u8], now_ns: u64) {
-        if let Some(plan) = self.keys.get_mut(mark) {
+        if self.is_in_lap() && self.keys.len() >= PAGE_KEYS_MAX / 2 {
+            self.keys.remove(mark).inspect(|_| _ = self.left_out_ns[1].get_or_insert(now_ns));
+        } else if let Some(plan) = self.keys.get_mut(mark) {
             plan.due_ns = now_ns;
         }
     }
@@ -334,7 +420,8 @@ impl Page {
     /// The earliest time at which a key is due, if the page has keys.
     pub(super) fn first_ns(&self) -> Option<u64> {
         let earliest_mark = || self.keys.values().map(|plan| plan.due_ns).min();
-        time_in(self.keys.first_key_value()?.0).or_else(earliest_mark)
+        let first_ns = self.keys.keys().next().and_then(|key| time_in(key).or_else(earliest_mark));
+        self.left_out_ns.into_iter().chain([first_ns]).flatten().min()
     }
 }
 
@@ -383,13 +470,38 @@ mod tests {
     fn a_mark_is_late_from_its_first_write_until_its_watchers_are_told() {
         let (mut pages, [hot, other]) = (found(), [[wait::MARK, 1], [wait::MARK, 2]]);
         for (mark, written_ns) in [(other, 10), (hot, 20), (hot, 30)] {
-            pages.note(&mark, true, true, written_ns);
+            pages.note_all(&mark, true, (true, written_ns), |_| true);
         }
         assert_eq!(pages.of(Topic::Marks).first_ns(), Some(10));
-        pages.note(&other, false, true, 40);
+        pages.note_all(&other, false, (true, 40), |_| true);
         assert_eq!(pages.of(Topic::Marks).first_ns(), Some(20));
         pages.of(Topic::Marks).note_told(&hot, 50);
         assert_eq!(pages.of(Topic::Marks).first_ns(), Some(50));
+    }
+
+    #[test]
+    fn a_mark_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming() {
+        let (mut pages, mark) =
+            (found(), |it: u16| [&[wait::MARK][..], &it.to_be_bytes()].concat());
+        let mut all = std::collections::BTreeSet::from([mark(u16::MAX)]);
+        for now_ns in 0..100 {
+            let new = (0..2000).map(mark).chain((now_ns == 0).then(|| mark(u16::MAX)));
+            for key in new {
+                pages.note_all(&key, true, (true, now_ns), |_| true);
+                all.insert(key);
+            }
+            for key in pages.of(Topic::Marks).take_ripe(now_ns, 600, 0).keys {
+                all.remove(&key);
+                pages.note_all(&key, false, (true, now_ns), |_| true);
+            }
+            if let Some((from, end)) = pages.of(Topic::Marks).begin_fill() {
+                let mut rest = all.range(from.clone()..).cloned();
+                let keys = rest.by_ref().take(500).collect();
+                let listed = RangePage { keys, end: rest.next().unwrap_or(end) };
+                pages.of(Topic::Marks).fill(&from, Some(listed), ME, now_ns);
+            }
+        }
+        assert!(!all.contains(&mark(u16::MAX)));
     }
 
     #[test]
@@ -411,7 +523,8 @@ mod tests {
     #[test]
     fn each_planted_bug_is_found() {
         let test = the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one;
-        assert_found(&[("MarksShareOnePage", test)]);
+        let lap = a_mark_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming;
+        assert_found(&[("MarksShareOnePage", test), ("NewMarksStopLap", lap)]);
     }
 
     #[test]

@@ -20,7 +20,7 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 use super::deferral::MOVE_WITHIN_NS;
 use super::keys::{end_of, list, list_patiently};
 use super::pages::{Page, Topic, Trust};
-use super::{callers, census, corrections, entries};
+use super::{callers, census, corrections, entries, sweep};
 use crate::base::look::{is_long, strip};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
@@ -92,7 +92,7 @@ fn follow_correction(calls: &Calls, followed_ns: &mut Option<u64>) {
 /// Finds the queues that had roots before this engine started, and then counts the roots.
 async fn survey(calls: Rc<Calls>) {
     let sleepers = &calls.sleepers;
-    sleepers.pages.borrow_mut().of(Topic::Marks);
+    [Topic::Marks, Topic::Sweep].into_iter().for_each(|it| _ = sleepers.pages.borrow_mut().of(it));
     sleepers.changed.notify();
 
     let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
@@ -142,9 +142,16 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
                 (room_in(calls, queue.function, names), allowance)
             }
             Topic::Ready(function) => (room_in(calls, function, names), usize::MAX),
-            Topic::Marks | Topic::LineMarks(_) => (usize::MAX, usize::MAX),
+            Topic::Marks | Topic::Sweep | Topic::LineMarks(_) => (usize::MAX, usize::MAX),
         };
-        let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
+        let max = match topic {
+            // The marks that ripen during one sweep make the next one long.
+            Topic::Sweep if page.under_way > 0 => continue,
+            Topic::Sweep => usize::MAX - 1,
+            Topic::Times(_) | Topic::Ready(_) | Topic::Marks | Topic::LineMarks(_) => {
+                room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance)
+            }
+        };
         let ripe = page.take_ripe(now_ns, max, calls.base.random.draw() as usize);
         pause_ns = pause_ns.min(match ripe.next_ns {
             Some(next_ns) if next_ns > now_ns => next_ns - now_ns,
@@ -152,6 +159,10 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
             None => u64::MAX,
         });
 
+        if *topic == Topic::Sweep {
+            sweep::begin(calls, page, &ripe.keys, now_ns);
+            continue;
+        }
         for key in ripe.keys {
             let (trust, executor) = (page.trust(&key), &calls.base.executor);
             let is_spawned = if trust == Trust::InDoubt {
@@ -190,7 +201,11 @@ pub(super) fn room_for(calls: &Calls, function: &FunctionName) -> usize {
 
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
     let mut listed = list_patiently(&calls, &from, &end).await;
-    listed.keys.retain(|key| Topic::of(key) == Some(topic));
+    listed.keys.retain(|key| match topic {
+        Topic::Marks => calls.sleepers.census.borrow().may_be_watched(key),
+        Topic::Sweep => true,
+        Topic::Times(_) | Topic::Ready(_) | Topic::LineMarks(_) => Topic::of(key) == Some(topic),
+    });
     let (me, now_ns) = (calls.base.me.engine, calls.base.log.sequencer_time_ns().unwrap_or(0));
     calls.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), me, now_ns);
     calls.sleepers.changed.notify();
@@ -265,7 +280,7 @@ async fn wake_ready(base: &Rc<Base>, ready: Ready) -> Result<(), Halt> {
 }
 
 /// Wakes the roots that were suspended before a mark, and then deletes the mark (V2 in the protocols).
-async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
+pub(super) async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
     let mark = wait::object(key.to_vec());
     let marked_at = async |look: &Look| watch::marked_at(&look.ops, &mark, look.at()).await;
     let Some(marked) = marked_at(&Look::new(&calls.base)).await? else { return Ok(()) };

@@ -166,3 +166,18 @@ fn each_planted_bug_is_found() {
         ),
     ]);
 }
+
+#[test]
+fn a_third_namespace_gets_its_share_after_a_few_copies_but_a_fourth_has_to_wait() {
+    let all = all_views(4 * MIB);
+    let [one, two, third, fourth] = ["a", "b", "c", "d"].map(|it| all.of(it).unwrap());
+    drop([&one, &two].map(|views| fill(views)));
+    let copies = |views: &RefCell<Views>| {
+        (0..20).take_while(|_| views.borrow_mut().view_of(&large(), &[]).is_none()).count()
+    };
+
+    assert_eq!(copies(&third), COPIES_MAX as usize);
+    let _held = fill(&third);
+    assert_eq!(copies(&fourth), 20);
+    assert_eq!([one, two].iter().filter(|it| it.borrow().is_retired).count(), 1);
+}

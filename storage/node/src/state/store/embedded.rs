@@ -603,8 +603,13 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 /// Whether a file is missing or too short, or the device cannot read a part of it.
 pub(super) fn is_unreadable(error: &io::Error) -> bool {
     use io::ErrorKind::{AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof};
+    use rustix::io::Errno;
     // `InvalidInput` arises when the database seeks to a position before the beginning of a file.
     let kinds = [AlreadyExists, InvalidData, InvalidInput, NotFound, UnexpectedEof];
+    // A direct read gets the error of the block layer: a bad sector, a failed check of integrity, or an error
+    // of the target. The last two are those of file systems for their own damage.
+    let numbers =
+        [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::BADMSG, Errno::UCLEAN];
     kinds.contains(&error.kind())
-        || error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
+        || Errno::from_io_error(error).is_some_and(|it| numbers.contains(&it))
 }

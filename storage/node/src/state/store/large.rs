@@ -32,7 +32,7 @@ use halfmoon_log::limits::BLOCK_BYTES;
 use halfmoon_reactor::AlignedBuffer;
 use halfmoon_wire::crc32c;
 
-use super::embedded::{Change, MergedBy, is_unreadable};
+use super::embedded::{Change, MergedBy, is_damage, is_unreadable};
 use super::files::Finding;
 use super::flaws::{Flaw, Flaws};
 use crate::Put;
@@ -147,7 +147,12 @@ impl LargeValues {
         {
             return Ok(None);
         }
-        Ok(self.new_pointer((key, keyspace.get(key)?.as_deref()))?)
+        match keyspace.get(key) {
+            Ok(stored) => Ok(self.new_pointer((key, stored.as_deref()))?),
+            // A damaged value must not keep its key from being written or deleted.
+            Err(error) if is_damage(&error) && !index::lists(keyspace, key)? => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 
     /// The length of the value for which the database has these bytes.

@@ -93,6 +93,14 @@ fn a_damaged_value_is_a_hole_until_exactly_that_value_is_offered() {
 }
 
 #[test]
+fn a_damaged_value_of_the_length_of_a_pointer_does_not_keep_its_key_from_being_deleted() {
+    let rig = damaged_store(1, &[cell(0, 5, 40_000), cell(1, 5, 1600)], &["<1/5>"]);
+    let ((key, _), parts) = (cell(1, 5, 0), rig.parts());
+    assert!(parts.keyspace(&key).get(&*key).is_err());
+    assert!(matches!(parts.large().pointer(parts.keyspace(&key), &key), Ok(None)));
+}
+
+#[test]
 fn the_planted_bug_is_found_in_segments_and_in_files() {
     broken::set(Some("MendTakesAnyValue"));
     for len in [40_000, 2000] {

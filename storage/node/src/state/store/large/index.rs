@@ -79,6 +79,12 @@ pub(super) fn keys_in(keyspace: &Keyspace, segment: SegmentId) -> fjall::Result<
     keyspace.prefix(key_of(LISTED, segment)).map(fjall::Guard::value).collect()
 }
 
+/// Whether a key has a pointer. This reads the whole list.
+pub(super) fn lists(keyspace: &Keyspace, key: &[u8]) -> fjall::Result<bool> {
+    let mut listed = keyspace.prefix(LISTED).map(fjall::Guard::value);
+    listed.try_fold(false, |is_found, listed| Ok(is_found || *listed? == *key))
+}
+
 /// The bytes that a keyspace uses in each segment.
 pub(super) fn used_bytes(keyspace: &Keyspace) -> fjall::Result<Vec<(SegmentId, i64)>> {
     let parse = |pair: fjall::Guard| {

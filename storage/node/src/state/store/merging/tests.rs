@@ -286,7 +286,7 @@ fn the_files_of_a_failed_merge_stay_if_the_disk_may_list_them() {
 #[test]
 fn a_failure_of_the_thread_of_the_database_does_not_end_the_node() {
     holds_without("UnknownCauseEndsNode", |Merges { embedded, .. }| {
-        embedded.failed()(fjall::Error::Poisoned).may_be_refusal_of_host()
+        embedded.failed()(fjall::Error::Poisoned).may_pass()
     });
 }
 

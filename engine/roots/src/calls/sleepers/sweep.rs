@@ -1,0 +1,113 @@
+//! Deletes the marks that nobody watches, many in one record (V4 in the protocols, and K5).
+
+use std::rc::Rc;
+
+use futures_util::future::join_all;
+use halfmoon_client::RangePage;
+use halfmoon_protocol::{Stop, TXN_WRITES_MAX, watch};
+use halfmoon_wire::{broken, wait};
+
+use super::keys::{end_of, list};
+use super::pages::{Page, Topic};
+use super::wakers::clear_mark;
+use crate::base::Look;
+use crate::base::ops::Halt;
+use crate::calls::Calls;
+
+/// How long a mark that is still there waits for its next sweep at the least, in ns.
+const AGAIN_AFTER_NS: u64 = 50_000_000;
+
+/// Sweeps these marks, which the page has just given out.
+pub(super) fn begin(calls: &Rc<Calls>, page: &mut Page, marks: &[Vec<u8>], now_ns: u64) {
+    if !marks.is_empty()
+        && calls.base.executor.spawn(run(Rc::clone(calls), marks.to_vec())).is_err()
+    {
+        marks.iter().for_each(|mark| page.finish(mark, |_| now_ns + AGAIN_AFTER_NS));
+    }
+}
+
+async fn run(calls: Rc<Calls>, mut marks: Vec<Vec<u8>>) {
+    marks.sort_unstable();
+    if let Err(stop) = sweep(&calls, &marks).await {
+        tracing::info!(%stop, "the marks of watched objects are not deleted yet");
+    }
+    let (base, mut pages) = (&calls.base, calls.sleepers.pages.borrow_mut());
+    let again = |tries| base.cluster_time_ns() + base.backoff_ns(tries).max(AGAIN_AFTER_NS);
+    let page = pages.of(Topic::Sweep);
+    for mark in &marks {
+        page.finish(mark, again);
+        page.note_told(mark, base.cluster_time_ns());
+    }
+    calls.sleepers.changed.notify();
+}
+
+async fn sweep(calls: &Rc<Calls>, mut marks: &[Vec<u8>]) -> Result<(), Halt> {
+    let (look, mut unwatched, mut watched) = (Look::new(&calls.base), Vec::new(), Vec::new());
+    while let (Some(first), Some(last)) = (marks.first(), marks.last()) {
+        let (from, end) = (wait::watchers(first), end_of(&wait::watchers(last)));
+        let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
+        let found = Vec::from_iter(marks.iter().map_while(|mark| has_watchers(mark, &page)));
+        // A list may end before it has come to any key.
+        let found = if found.is_empty() { vec![true] } else { found };
+        let (known, rest) = marks.split_at(found.len());
+        for (mark, has_watchers) in known.iter().zip(found) {
+            if has_watchers {
+                watched.push(mark)
+            } else {
+                unwatched.push(wait::object(mark.clone()))
+            }
+        }
+        marks = rest;
+    }
+
+    let records =
+        unwatched.chunks(TXN_WRITES_MAX).map(|it| watch::unmark_all(&look.ops, it, look.at()));
+    join_all(records).await.into_iter().collect::<Result<(), _>>()?;
+    drop(look);
+
+    for mark in watched {
+        if calls.sleepers.census.borrow().may_be_watched(mark) {
+            calls.sleepers.pages.borrow_mut().note_watched(mark, calls.base.cluster_time_ns());
+        } else {
+            // The other page would not list this mark.
+            Box::pin(clear_mark(calls, mark)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Whether a list of watchers has one of this mark. `None`: it ends too early to tell.
+fn has_watchers(mark: &[u8], page: &RangePage) -> Option<bool> {
+    let prefix = wait::watchers(mark);
+    let next = page.keys.get(page.keys.partition_point(|key| *key < prefix));
+    let has_one =
+        next.is_some_and(|key| key.starts_with(&prefix)) && !broken!(SweepIgnoresWatchers);
+    (has_one || end_of(&prefix) <= page.end).then_some(has_one)
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::InstanceId;
+    use halfmoon_wire::payload::Object;
+
+    use super::*;
+
+    #[test]
+    fn a_mark_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher() {
+        let mut objects = [0, 1, 2, 3].map(|key| Object { table: "t".to_owned(), key: vec![key] });
+        objects.sort_by_key(|object| wait::mark(object).key);
+        let watcher = |index: usize| wait::watch(&objects[index], InstanceId(7));
+        let page = RangePage { keys: vec![watcher(1)], end: watcher(3) };
+
+        let found = objects.each_ref().map(|object| has_watchers(&wait::mark(object).key, &page));
+        assert_eq!(found, [Some(false), Some(true), Some(false), None]);
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::assert_found(&[(
+            "SweepIgnoresWatchers",
+            a_mark_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher,
+        )]);
+    }
+}
