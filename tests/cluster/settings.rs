@@ -277,7 +277,7 @@ impl ServiceManager {
     fn receive(&self) -> String {
         let mut bytes = [0; 64];
         let len = self.socket.recv(&mut bytes).unwrap();
-        text(&bytes[..len])
+        text(&bytes[..len]).trim_end().to_owned()
     }
 }
 

@@ -7,6 +7,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+
 from conftest import APPS, ROOT, Cluster, halfmoon, until
 
 # The first archive whose journals have the inputs of calls.

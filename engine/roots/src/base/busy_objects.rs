@@ -4,7 +4,8 @@
 //! - B1. An object is *busy* if calls wait long for it on their workers while other calls of their function
 //!   find none.
 //! - B2. A call that would wait for a busy object ends its attempt, and waits without a worker. That is no
-//!   failure. It happens once for each call.
+//!   failure. It happens once for each call. One that would have to repeat long work first waits for as long as
+//!   that has taken.
 //! - B3. These calls go on in their order, a few at a time: as many as keep the object in use. The
 //!   longer they work before their transactions, the more of them are needed for that.
 //! - B4. A call is refused when it comes to an object whose line it could not pass before its deadline.
@@ -113,7 +114,7 @@ impl BusyObjects {
     /// Whether a call has to give up its worker for this wait (B2). Its body takes `run_ns`.
     pub(crate) fn must_leave(
         &self,
-        ObjectWait { tree, object, .. }: &ObjectWait,
+        ObjectWait { tree, object, executor, .. }: &ObjectWait,
         run_ns: u64,
     ) -> bool {
         let (all, mut standing) = (self.0.borrow(), tree.contention.standing.borrow_mut());
@@ -122,7 +123,13 @@ impl BusyObjects {
             return matches!(*standing, Standing::TooLate { .. });
         };
 
-        let permits = permits_for(run_ns, tree.stopwatch.function_ns());
+        let function_ns = tree.stopwatch.function_ns();
+        let waited_ns = tree.present_reservation_wait_ns(executor.now_ns());
+        if is_worth_staying(function_ns.saturating_sub(run_ns), waited_ns) {
+            return false;
+        }
+
+        let permits = permits_for(run_ns, function_ns);
         *standing = match Arc::clone(free).try_acquire_many_owned(permits) {
             Ok(permits) => Standing::Admitted { object: object.tag(), permits: Some(permits) },
             Err(_) => Standing::Outside { object: Rc::clone(object), permits },
@@ -139,6 +146,11 @@ impl BusyObjects {
             .map(|it| (Arc::clone(&it.permits), Rc::clone(&it.outside)))?;
         free.acquire_many_owned(permits).await.ok()
     }
+}
+
+/// Whether a call keeps its worker, since it would have to repeat the work of `before_ns` (B2).
+fn is_worth_staying(before_ns: u64, waited_ns: u64) -> bool {
+    before_ns > waited_ns + LINE_NS && !broken!(LongWorkRepeated)
 }
 
 /// The permits of a call that has run for `function_ns` so far, and whose body takes `run_ns` (B3).
@@ -217,10 +229,18 @@ mod tests {
     }
 
     #[test]
+    fn a_call_waits_on_its_worker_for_as_long_as_it_has_worked() {
+        let stays = |before_ms: u64, waited_ms: u64| {
+            is_worth_staying(before_ms * 1_000_000, waited_ms * 1_000_000)
+        };
+        assert_eq!([stays(5, 0), stays(400, 100), stays(400, 400)], [false, true, false]);
+    }
+
+    #[test]
     fn each_planted_bug_is_found() {
-        broken::assert_found(&[(
-            "PreparationHoldsPlace",
-            as_many_calls_go_on_as_keep_the_object_in_use,
-        )]);
+        broken::assert_found(&[
+            ("PreparationHoldsPlace", as_many_calls_go_on_as_keep_the_object_in_use),
+            ("LongWorkRepeated", a_call_waits_on_its_worker_for_as_long_as_it_has_worked),
+        ]);
     }
 }

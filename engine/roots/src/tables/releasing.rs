@@ -123,7 +123,8 @@ impl Gate {
         let replaces =
             deploy.manifest.functions.iter().filter_map(|it| current(&it.name)).collect();
         let (namespace, version) = (deploy.namespace.clone(), deploy.version);
-        let (known, began) = (base.registry.borrow().binaries(), base.log.applied());
+        let known = Vec::from_iter(base.registry.borrow().releases().map(|it| it.deploy.version));
+        let began = base.log.applied();
         self.stored.send(NextVersion { namespace, version, replaces }).ok();
         self.opened.await.map_err(|_| NotDone::unavailable("its workers have not started"))?;
 

@@ -416,7 +416,7 @@ impl TestEngine {
                 TICKS.fetch_add(1, Ordering::Relaxed)
             }),
             spans: None,
-            versions_kept: 0,
+            versions_kept: 1,
             awake_max: AWAKE_MAX,
             move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             piece_bytes: halfmoon_wire::limits::PIECE_BYTES,

@@ -137,7 +137,9 @@ def _libraries(dependencies: Dependencies, scratch: Path) -> bytes:
     pins = dependencies.pins()
     variables = [f"{name}={it}" for name, it in sorted(os.environ.items()) if name.startswith(OF_INSTALLERS)]
     settings = [sys.version, sys.prefix, platform.platform(), *variables, *(pins or [])]
-    files = sorted((installed() if pins is None else functools.reduce(operator.or_, of_sdk.values(), sdk)).items())
+    files = sorted(
+        (installed() if pins is None else functools.reduce(operator.or_, of_sdk.values(), sdk)).items()
+    )
     contents = (f"{name} {path.stat().st_mode} ".encode() + path.read_bytes() for name, path in files)
     return kept(itertools.chain(settings, contents), make)
 
