@@ -170,7 +170,8 @@ pub(super) fn describe(deployment: &Deployment) -> Vec<String> {
             .iter()
             .map(|name| line(name, "left behind, with its old code; --prune removes it")),
     );
-    lines.extend(deployment.env.iter().map(|(name, value)| format!("with {name}={value:?}")));
+    // The logs of pipelines keep what a command prints, so the values stay out.
+    lines.extend(deployment.env.keys().map(|name| format!("with the variable {name}")));
     lines.extend(deployment.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines
 }
