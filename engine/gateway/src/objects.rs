@@ -285,3 +285,19 @@ impl Place {
         Ok(Self { key, snapshot })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The objects are malformed, so the code tells whether one was built.
+    #[test]
+    fn a_batch_is_counted_before_its_objects_are_built() {
+        let refusal = |count: usize| {
+            let body = format!(r#"{{"objects":[{}]}}"#, vec!["0"; count].join(","));
+            parse_batch(body.as_bytes()).unwrap_err().code().clone()
+        };
+        assert_eq!(refusal(BATCH_MAX), ErrorCode::BadRequest);
+        assert_eq!(refusal(BATCH_MAX + 1), ErrorCode::TooLarge);
+    }
+}

@@ -3,6 +3,7 @@
 import io
 import json
 import platform
+import socket
 import struct
 import subprocess
 import sys
@@ -147,6 +148,42 @@ async def charge(ctx: hm.AsyncCtx, card: int) -> None:
         assert lines.count("declined") == 1
         assert f"{'shop: ' * bool(setup)}card {card} is declined" in lines
         assert "warn" in lines.lower()
+
+
+def test_the_lines_of_a_lost_run_are_followed_by_one_that_says_so(cluster: Cluster, tmp_path: Path) -> None:
+    program = """\
+import os, socket
+import halfmoon as hm
+app = hm.App()
+prices = app.table("prices", int, transactional=True)
+
+def connect(port: int) -> int:
+    return socket.create_connection(("127.0.0.1", port)).detach()
+
+@app.function
+def quote(ctx: hm.Ctx, port: int) -> None:
+    gate = ctx.side_effect(connect, port)
+
+    def body(txn: hm.Txn) -> None:
+        price = txn.read(prices, "now")
+        ctx.log(f"price {price}")
+        os.read(gate, 1)
+        txn.write(prices, "quoted", price or 0)
+
+    ctx.transaction(body)
+"""
+    client = cluster.deploy(write(tmp_path, {"shop.py": program}) / "shop.py", "lost")
+    with socket.create_server(("127.0.0.1", 0)) as gate:
+        call = client.start("quote", gate.getsockname()[1])
+        with gate.accept()[0]:
+            until(lambda: cluster.run("logs", call.id).stdout)
+            assert cluster.run("table", "put", "lost.prices", "now", 2).returncode == 0
+    call.result()
+
+    lost, mark, kept = cluster.run("logs", call.id).stdout.splitlines()
+    assert "price None" in lost
+    assert "does not count, and nor do its lines (1)" in mark
+    assert "price 2" in kept
 
 
 def test_a_program_that_does_not_start_is_refused_with_its_traceback(

@@ -5,9 +5,11 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, Function, Table};
 use halfmoon_client::AppendRequest;
 use halfmoon_client::testing::World;
+use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::{Invoke, Invoked};
+use halfmoon_roots::describe;
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::payload::{Body, Entry};
+use halfmoon_wire::payload::{Body, Entry, Object, Stored};
 use halfmoon_wire::{InstanceId, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
 
@@ -231,6 +233,44 @@ fn a_lost_run_does_not_use_up_the_time_limit() {
         gate.open();
     }
     assert_eq!(returned(&engine.answer(answer)), Some(&[2][..]));
+}
+
+#[test]
+fn the_status_names_a_function_while_one_of_its_calls_keeps_losing() {
+    const LOSSES: u8 = 10;
+    let gates = Vec::from_iter((0..=LOSSES).map(|_| Gate::default()));
+    let at_gates = gates.clone();
+    let loser = Function::new("loser", move |ctx, _| {
+        ctx.update("counters", "k", |old| {
+            at_gates[old.map_or(0, |old| old[0].into())].pass();
+            add_one(old)
+        })
+    });
+    let mut engine = TestEngine::new(counters().function_with(loser));
+    let is_named = |engine: &TestEngine| {
+        let problems = describe(&engine.inner).problems;
+        problems.iter().any(|it| it.contains("loser whose transactions keep losing"))
+    };
+    let answer = engine.invoke(unkeyed("loser", b""));
+
+    // These writes heed no turn.
+    let object = Object { table: names::table(DEFAULT_NAMESPACE, "counters"), key: b"k".to_vec() };
+    for (lost, gate) in (0..LOSSES).zip(&gates) {
+        engine.until_at_gate(gate, 1);
+        assert!(!is_named(&engine));
+        let writes = vec![(object.clone(), Some(Stored::Inline(vec![lost + 1])))];
+        let (instance, body) = (InstanceId(0), Body::Change { writes });
+        let write = Entry { instance, run: RunId(0), init: None, question: None, body };
+        engine.append_at(object.tag(), lost.into(), &write);
+        gate.open();
+    }
+    let last = &gates[usize::from(LOSSES)];
+    engine.until_at_gate(last, 1);
+    assert!(is_named(&engine));
+
+    last.open();
+    assert_eq!(returned(&engine.answer(answer)), Some(&[LOSSES + 1][..]));
+    assert!(!is_named(&engine));
 }
 
 #[test]

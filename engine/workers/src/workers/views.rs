@@ -314,7 +314,9 @@ impl Views {
         let even = NAMESPACES_IN_FULL * self.capacity / all.of_namespaces.borrow().len().max(1);
         let is_short = self.lacks_share(capacity) && self.used_bytes < even;
         self.copies = if is_short { self.copies.saturating_add(1) } else { 0 };
-        let is_due = self.copies > COPIES_MAX && now >= all.evened_until.get();
+        let is_due = self.copies > COPIES_MAX
+            && now >= all.evened_until.get()
+            && !broken!(EvenShareWithheld);
         let is_taken = is_due && all.retire(Duration::ZERO, capacity.min(even));
         if is_taken {
             all.evened_until.set(now + IDLE_AFTER);

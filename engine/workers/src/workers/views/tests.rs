@@ -159,6 +159,10 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         ("ViewChangesUnderReader", held),
         ("NamespacesShareViews", a_namespace_sees_nothing_of_another),
+        (
+            "EvenShareWithheld",
+            a_third_namespace_gets_its_share_after_a_few_copies_but_a_fourth_has_to_wait,
+        ),
         ("ViewsNeverGoBack", an_idle_namespace_gives_its_memory_to_one_that_lacks_room),
         (
             "BusyNamespaceLosesViews",

@@ -30,7 +30,7 @@ use halfmoon_fold::key::Kind;
 use halfmoon_log::SegmentId;
 use halfmoon_log::limits::BLOCK_BYTES;
 use halfmoon_reactor::AlignedBuffer;
-use halfmoon_wire::crc32c;
+use halfmoon_wire::{broken, crc32c};
 
 use super::embedded::{Change, MergedBy, is_damage, is_unreadable};
 use super::files::Finding;
@@ -150,7 +150,13 @@ impl LargeValues {
         match keyspace.get(key) {
             Ok(stored) => Ok(self.new_pointer((key, stored.as_deref()))?),
             // A damaged value must not keep its key from being written or deleted.
-            Err(error) if is_damage(&error) && !index::lists(keyspace, key)? => Ok(None),
+            Err(error)
+                if is_damage(&error)
+                    && !index::lists(keyspace, key)?
+                    && !broken!(DamageKeepsKey) =>
+            {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }

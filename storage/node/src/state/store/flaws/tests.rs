@@ -11,6 +11,7 @@ use halfmoon_wire::{ObjectKey, SeqNum, WriteRank};
 use super::super::model::rig::{PATIENCE, Rig, list};
 use super::super::{Finding, Store};
 use super::*;
+use crate::error::is_passing;
 use crate::state::entry::cell_head;
 use crate::{KeyValue as _, KeyValueEvent};
 
@@ -98,6 +99,26 @@ fn a_damaged_value_of_the_length_of_a_pointer_does_not_keep_its_key_from_being_d
     let ((key, _), parts) = (cell(1, 5, 0), rig.parts());
     assert!(parts.keyspace(&key).get(&*key).is_err());
     assert!(matches!(parts.large().pointer(parts.keyspace(&key), &key), Ok(None)));
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    broken::assert_found(&[(
+        "DamageKeepsKey",
+        a_damaged_value_of_the_length_of_a_pointer_does_not_keep_its_key_from_being_deleted,
+    )]);
+}
+
+#[test]
+fn each_error_of_a_bad_sector_is_damage_and_none_that_passes() {
+    use rustix::io::Errno;
+    let judged = |number: Errno| (is_unreadable(&number.into()), is_passing(&number.into()));
+    for number in [Errno::IO, Errno::NODATA, Errno::ILSEQ, Errno::REMOTEIO, Errno::UCLEAN] {
+        assert_eq!(judged(number), (true, false), "{number}");
+    }
+    for number in [Errno::AGAIN, Errno::CANCELED, Errno::TIMEDOUT, Errno::NOLINK] {
+        assert_eq!(judged(number), (false, true), "{number}");
+    }
 }
 
 #[test]
