@@ -4,8 +4,8 @@
 //! - B1. An object is *busy* if calls wait long for it on their workers while other calls of their function
 //!   find none.
 //! - B2. A call that would wait for a busy object ends its attempt, and waits without a worker. That is no
-//!   failure. It happens once for each call. One that would have to repeat long work first waits for as long as
-//!   that has taken.
+//!   failure. It happens once for each call. One that would have to repeat long work first waits for as
+//!   long as that has taken.
 //! - B3. These calls go on in their order, a few at a time: as many as keep the object in use. The
 //!   longer they work before their transactions, the more of them are needed for that.
 //! - B4. A call is refused when it comes to an object whose line it could not pass before its deadline.

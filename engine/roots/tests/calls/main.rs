@@ -310,19 +310,21 @@ struct Setup {
     app: App,
     protocol: Option<Protocol>,
     pool: PoolConfig,
+    versions_kept: usize,
 }
 
 impl From<App> for Setup {
     fn from(app: App) -> Self {
-        Self { app, protocol: None, pool: PoolConfig::for_cores(2) }
+        Self { app, protocol: None, pool: PoolConfig::for_cores(2), versions_kept: 0 }
     }
 }
 
 impl TestEngine {
     /// An engine that has seen the end of the log, and has the functions of an app.
     fn new(setup: impl Into<Setup>) -> Self {
-        let Setup { app, protocol, pool } = setup.into();
-        let mut engine = Self::in_world(World::new(), app, pool, (ENGINE, INCARNATION));
+        let setup = setup.into();
+        let protocol = setup.protocol;
+        let mut engine = Self::set_up(World::new(), setup, (ENGINE, INCARNATION));
         engine.catch_up();
         let manifest = engine.app.manifest();
         engine.deploy(&manifest, protocol, BINARY);
@@ -373,10 +375,13 @@ impl TestEngine {
     }
 
     /// An engine that has seen nothing of the log yet.
-    fn in_world(
+    fn in_world(world: World, app: App, pool: PoolConfig, me: (NodeId, Incarnation)) -> Self {
+        Self::set_up(world, Setup { pool, ..app.into() }, me)
+    }
+
+    fn set_up(
         mut world: World,
-        app: App,
-        pool: PoolConfig,
+        Setup { app, pool, versions_kept, .. }: Setup,
         (engine, incarnation): (NodeId, Incarnation),
     ) -> Self {
         let directory = tempfile::tempdir().unwrap();
@@ -416,7 +421,7 @@ impl TestEngine {
                 TICKS.fetch_add(1, Ordering::Relaxed)
             }),
             spans: None,
-            versions_kept: 1,
+            versions_kept,
             awake_max: AWAKE_MAX,
             move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             piece_bytes: halfmoon_wire::limits::PIECE_BYTES,

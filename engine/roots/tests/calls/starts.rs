@@ -92,7 +92,8 @@ fn a_slow_start_gets_twice_the_time_and_more_when_it_is_repeated() {
 #[test]
 fn a_release_does_not_undo_a_rollback_that_has_come_during_its_start() {
     for (meanwhile, is_refused) in [(BINARY, true), (b"a new version", false)] {
-        let (mut engine, manifest) = (TestEngine::new(app()), app().manifest());
+        let mut engine = TestEngine::new(super::Setup { versions_kept: 1, ..app().into() });
+        let manifest = app().manifest();
         engine.deploy(&manifest, None, b"doubtful");
         let Starting { open, deployed, .. } = Starting::new(&mut engine);
         engine.deploy(&manifest, None, meanwhile);
