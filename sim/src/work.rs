@@ -16,4 +16,5 @@ mod second_store;
 mod store;
 mod waits;
 mod webhook;
+mod wide;
 mod workers;

@@ -37,6 +37,7 @@ pub(crate) enum Reply {
     Value(Option<ReadValue>),
     /// The position of a base, and the stored value that it names.
     StoredBase(SeqNum, Stored),
+    Bases(Vec<halfmoon_wire::ShortBase<Vec<u8>>>),
     /// The value is longer than the landing. It has this many bytes.
     NeedRoom(u32),
     /// A piece of a binary that has `total` bytes.

@@ -27,7 +27,8 @@ use futures_util::future::try_join;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::limits::{BINARY_PIECE_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_wire::{
-    InstanceId, NodeId, ObjectKey, SeqNum, StateRequest, ValueId, WriteRank, broken,
+    InstanceId, NodeId, ObjectKey, SeqNum, ShortBase, StateRequest, ValueId, WriteRank, broken,
+    many,
 };
 use thiserror::Error;
 
@@ -242,6 +243,26 @@ impl State {
         });
 
         self.read_until(deadline_ns, read).await
+    }
+
+    /// The bases of the first of at most [`many::KEYS_MAX`] objects, as [`Self::base`] finds them. The lane
+    /// version has to be [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS) or later.
+    ///
+    /// # Errors
+    /// See [`StateError`]; never `Unknown`.
+    pub async fn bases(
+        &self,
+        table: &str,
+        keys: &[&[u8]],
+        min_folded: SeqNum,
+        cursor: SeqNum,
+        deadline_ns: u64,
+    ) -> Result<Vec<ShortBase<Vec<u8>>>, StateError> {
+        keys.iter().try_for_each(|key| object(table, key).map(drop))?;
+        let keys = &many::encode_keys(keys);
+        let request = StateRequest::GetBases { table, keys, min_folded, cursor };
+        let pick = |reply| if let Reply::Bases(bases) = reply { Some(bases) } else { None };
+        self.read_until(deadline_ns, self.one_answer(request, None, pick)).await
     }
 
     /// Lists the keys of a table's objects after the key `after`, in order. The list has every object whose

@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{FunctionName, SeqNum, Tag, WriteRank};
+use halfmoon_wire::{FunctionName, SeqNum, WriteRank};
 
 use crate::batch::{Batch, Batching};
 use crate::call::{self, BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
@@ -36,7 +36,7 @@ use crate::step_log::{StepLog, last_step};
 use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
 use crate::{
     Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external, fence,
-    fresh, halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
+    fresh, halfmoon_read, halfmoon_write, ids, switching, unlogged,
 };
 
 /// The outcome of a callee's start.
@@ -388,7 +388,7 @@ impl<O: Ops> Attempt<O> {
         self.transaction.as_ref().is_some_and(|open| open.own.is_some())
     }
 
-    /// The bytes of the values and ranges that this instance's own transaction holds in memory.
+    /// The bytes that this instance's own transaction holds in memory.
     #[must_use]
     pub fn transaction_bytes(&self) -> usize {
         let own = self.transaction.as_ref().filter(|open| open.own.is_some());
@@ -446,13 +446,13 @@ impl<O: Ops> Attempt<O> {
         }
 
         let read = async |attempt: &mut Self| {
-            let (tag, at) = (object.tag(), in_batch.unwrap_or(attempt.point.cursor));
+            let at = in_batch.unwrap_or(attempt.point.cursor);
             transaction::wait_if_due(attempt, Some(&object)).await?;
             let value = match attempt.transaction {
-                Some(_) => transaction::read(attempt, object).await?,
-                None => halfmoon_read::read(attempt, object, at).await?,
+                Some(_) => transaction::read(attempt, &object).await?,
+                None => halfmoon_read::read(attempt, object.clone(), at).await?,
             };
-            Ok(attempt.seen(table, tag, at, value))
+            Ok(attempt.seen(table, &object, at, value))
         };
         self.within_reread(read).await
     }
@@ -461,14 +461,14 @@ impl<O: Ops> Attempt<O> {
     pub(crate) fn seen(
         &mut self,
         table: &TableSpec,
-        object: Tag,
+        object: &Object,
         at: SeqNum,
         value: Option<O::Value>,
     ) -> Option<O::Value> {
         let value = external::from_log(table, value);
         match &mut self.transaction {
             Some(open) => open.frame.note_seen(object, value.is_some()),
-            None if table.checks_writes => self.note_seen(object, at, value.is_some()),
+            None if table.checks_writes => self.note_seen(object.tag(), at, value.is_some()),
             None => {}
         }
         value
@@ -513,7 +513,7 @@ impl<O: Ops> Attempt<O> {
         }
         let value = external::to_log(&self.ops, table, value)?;
 
-        let ends_reread = self.reread_transaction().map(|open| open.frame.reads.contains(&object));
+        let ends_reread = self.reread_transaction().map(|open| open.frame.has_read(&object));
         if self.transaction.is_some() || ends_reread == Some(true) {
             let write =
                 async |attempt: &mut Self| attempt.write_in_body(table, object, value).await;
@@ -552,13 +552,10 @@ impl<O: Ops> Attempt<O> {
         object: Object,
         value: Option<O::Value>,
     ) -> ProtocolResult<(), O> {
-        let (tag, exists) = (object.tag(), external::exists(table, value.as_ref()));
-        if table.watched {
-            watch::write_mark(self, &object).await?; // V1
-        }
-        transaction::write(self, object, value).await?;
-        transaction::note_written(self, tag, exists);
-        Ok(())
+        let (len, exists) =
+            (value.as_ref().map_or(0, Value::len_bytes), external::exists(table, value.as_ref()));
+        transaction::admit_write(self, (table, &object), len, exists)?;
+        transaction::write(self, &object, value).await
     }
 
     /// Begins a transaction, or the next run of its body after [`Commit::Again`].
@@ -744,6 +741,12 @@ impl<O: Ops> Attempt<O> {
         self.identity.instance == self.identity.root
     }
 
+    /// Whether its transactions may go beyond the [`narrow`](crate::narrow) limits.
+    pub(crate) fn is_wide(&self) -> bool {
+        self.identity.seed.is_some_and(|seed| seed.is_compared)
+            || halfmoon_wire::broken!(OldCallIsWide)
+    }
+
     pub(crate) const fn known_init(&self) -> Option<SeqNum> {
         match self.init {
             InitState::Known(seq) => Some(seq),
@@ -759,9 +762,9 @@ impl<O: Ops> Attempt<O> {
 
     /// A copy of the open transaction, for a callee that takes part in it.
     pub(crate) fn frame_for_callee(&self) -> Option<Frame<O::Value>> {
-        let mut frame = self.transaction.as_ref().map(|open| open.frame.clone())?;
+        let mut frame = self.transaction.as_ref().map(|open| open.frame.for_callee())?;
         if broken!(BufferStaysAbove) {
-            frame.writes.clear();
+            frame.forget_writes();
         }
         Some(frame)
     }
@@ -769,7 +772,7 @@ impl<O: Ops> Attempt<O> {
     /// Takes back the transaction from a callee, with what the callee has read and written.
     pub(crate) fn take_frame(&mut self, frame: Frame<O::Value>) {
         if let Some(open) = &mut self.transaction {
-            open.frame = frame;
+            open.frame.take_from(frame);
         }
     }
 

@@ -26,10 +26,7 @@ use crate::ops::Value as _;
 use crate::payload::{Body, Stored};
 use crate::reservations::{Access, Reservation as _};
 use crate::step_log::Logged;
-use crate::{
-    Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX, TXN_WRITES_MAX,
-    external,
-};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, external, narrow};
 
 /// Which operations an attempt puts into batches. Attempts of one instance may differ in this.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -84,7 +81,7 @@ impl Open {
 
     /// Whether the record has room for another condition.
     const fn has_room_to_read(&self) -> bool {
-        self.reads.len() + self.checks.len() < TXN_READS_MAX
+        self.reads.len() + self.checks.len() < narrow::READS_MAX
     }
 
     fn conditions(&self) -> Vec<Condition> {
@@ -189,7 +186,7 @@ impl<O: Ops> Attempt<O> {
         let bytes = write_bytes(object, value.map_or(0, O::Value::len_bytes));
         if let (Some(check), Batch::Open(open)) = (self.check_in_batch(&write), &mut self.batch)
             && !self.wants_checkpoint
-            && open.writes.len() < TXN_WRITES_MAX
+            && open.writes.len() < narrow::WRITES_MAX
             && open.bytes + bytes <= WRITES_MAX_BYTES
             && !open.has_written(object)
             && (check.is_none() || open.has_room_to_read())

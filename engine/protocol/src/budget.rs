@@ -3,18 +3,25 @@
 //! Attempts need not agree on which values are in a record, and which are stored. The record says that.
 
 use halfmoon_wire::limits::{
-    KEY_MAX_BYTES, RECORD_MAX_BYTES, SHORT_MAX_BYTES, TABLE_NAME_MAX_BYTES,
+    KEY_MAX_BYTES, RECORD_MAX_BYTES, SHORT_MAX_BYTES, TABLE_NAME_MAX_BYTES, TXN_WRITES_MAX_BYTES,
+    narrow,
 };
+use halfmoon_wire::tally::{TABLE_BYTES, WRITE_BYTES};
 
-use crate::{INPUT_INLINE_MAX_BYTES, Object, TXN_WRITES_MAX};
+use crate::{INPUT_INLINE_MAX_BYTES, Object};
 
-/// The most bytes of names, keys and values in the writes of one record. The record also needs room for its
-/// tags, and for an Init with its input.
-pub(crate) const WRITES_MAX_BYTES: usize = RECORD_MAX_BYTES - INPUT_INLINE_MAX_BYTES - 24 * 1024;
+/// What a record needs besides its writes: its other tags, and an Init with its input.
+const OTHER_BYTES: usize = INPUT_INLINE_MAX_BYTES + 24 * 1024;
+/// The most bytes of names, keys and values in the writes of a narrow record.
+pub(crate) const WRITES_MAX_BYTES: usize = narrow::RECORD_MAX_BYTES - OTHER_BYTES;
+/// The most bytes with which a record names a stored value and its patches.
+pub(crate) const NAMING_BYTES: usize = 64;
 
 const _: () = assert!(
-    TXN_WRITES_MAX * (TABLE_NAME_MAX_BYTES + KEY_MAX_BYTES + SHORT_MAX_BYTES) <= WRITES_MAX_BYTES
+    narrow::WRITES_MAX * (TABLE_NAME_MAX_BYTES + KEY_MAX_BYTES + SHORT_MAX_BYTES)
+        <= WRITES_MAX_BYTES
 );
+const _: () = assert!(TXN_WRITES_MAX_BYTES + OTHER_BYTES <= RECORD_MAX_BYTES);
 
 /// What a write counts towards [`WRITES_MAX_BYTES`].
 pub(crate) const fn write_bytes(object: &Object, value_bytes: usize) -> usize {
@@ -33,4 +40,20 @@ pub(crate) fn inline_max<'a>(
     };
     // Stored values are put together, so their number does not add to the wait.
     if fits(usual_max) { usual_max } else { SHORT_MAX_BYTES }
+}
+
+/// The same for a packed list. A length includes the [`NAMING_BYTES`] of its value, if that has any.
+pub(crate) fn inline_max_if_packed<'a>(
+    usual_max: usize,
+    writes: impl Iterator<Item = (&'a Object, usize)>,
+) -> usize {
+    let mut table = None;
+    let bytes = writes.map(|(object, len)| {
+        let is_next_table = table.replace(&object.table) != Some(&object.table);
+        usize::from(is_next_table) * TABLE_BYTES + WRITE_BYTES + object.key.len() + len
+    });
+    // The tally has not counted the name of the table of marks. With the lower limit, no write takes more
+    // than the tally has counted.
+    let fits = bytes.sum::<usize>() <= TXN_WRITES_MAX_BYTES + TABLE_BYTES;
+    if fits { usual_max } else { usual_max.min(SHORT_MAX_BYTES - NAMING_BYTES) }
 }

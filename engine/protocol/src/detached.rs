@@ -17,7 +17,7 @@
 //! - H7. The end of a child needs no mark if its parent is awake. The Finish then has the condition that the
 //!   parent was not suspended since. A later Suspend finds the end, or is refused (Z3).
 
-use halfmoon_wire::limits::TXN_WRITES_MAX;
+use halfmoon_wire::limits::narrow;
 use halfmoon_wire::wait::{self, child};
 use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId, tag};
 
@@ -292,7 +292,7 @@ pub async fn forget_children<O: Ops>(
     horizon: SeqNum,
     condition: Option<Condition>,
 ) -> ProtocolResult<(), O> {
-    for keys in keys.chunks(TXN_WRITES_MAX) {
+    for keys in keys.chunks(narrow::WRITES_MAX) {
         let writes = keys.iter().map(|key| (wait::object(key.clone()), None)).collect();
         change::append(ops, Body::Change { writes }, Vec::from_iter(condition), horizon).await?;
     }

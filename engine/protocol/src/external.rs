@@ -12,10 +12,10 @@ pub use crate::halfmoon_read::{in_cluster, write_in};
 use crate::ops::Value;
 pub use crate::payload::DELETION;
 use crate::payload::{Body, Stored};
-use crate::{Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, TableSpec, change};
+use crate::{Object, Ops, ProtocolResult, Refused, TableSpec, change, narrow};
 
 /// The most objects that [`evict`] takes at once.
-pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;
+pub const EVICTIONS_MAX: usize = narrow::WRITES_MAX - 1;
 
 /// The table that has the numbers of the last exports of each external table (E12).
 pub const EXPORTS: &str = "halfmoon.exports";

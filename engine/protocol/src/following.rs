@@ -32,8 +32,8 @@ use crate::{Object, Ops};
 
 /// The most commits in the list. With a flush of 10 ms, that is enough for 25,000 commits a second.
 const COMMITS_MAX: usize = 256;
-/// The most reads and writes of all these commits. Each applied record is compared with them.
-const OBJECTS_MAX: usize = 2048;
+/// No further commit is listed if those in the list have so many reads and writes.
+const OBJECTS_MAX: usize = 64 * 1024;
 /// The most bytes of their values.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
 
@@ -41,7 +41,7 @@ const BYTES_MAX: usize = 8 * 1024 * 1024;
 #[derive(Debug)]
 pub struct PendingCommit {
     local: LocalId,
-    /// The writes, each with the tag of its object.
+    /// The writes, in the order of the tags of their objects.
     writes: Vec<(Tag, Object, Option<Stored>)>,
     /// No later time than this was told to its call, apart from those of the log, in ns since 1970.
     now_ns: u64,
@@ -74,10 +74,19 @@ pub(crate) struct Premises {
     pub(crate) reads: Vec<(Tag, Version)>,
 }
 
+/// The premises of a commit in the list.
+#[derive(Debug)]
+struct Listed {
+    /// Its reads are in the order of their tags.
+    premises: Premises,
+    /// The commits whose writes it has read.
+    followed: Vec<Rc<PendingCommit>>,
+}
+
 /// The pending commits of one engine, in the order in which they were sent (J1).
 #[derive(Default, Debug)]
 pub struct PendingCommits {
-    list: VecDeque<(Rc<PendingCommit>, Premises)>,
+    list: VecDeque<(Rc<PendingCommit>, Listed)>,
     /// The reads and writes of the list, and the bytes of its values.
     objects: usize,
     bytes: usize,
@@ -92,7 +101,12 @@ pub(crate) struct Listing<'a>(&'a RefCell<PendingCommits>, Rc<PendingCommit>);
 
 impl PendingCommit {
     fn writes(&self, tag: Tag) -> bool {
-        self.writes.iter().any(|(own, ..)| *own == tag)
+        self.writes_with(tag).next().is_some()
+    }
+
+    fn writes_with(&self, tag: Tag) -> impl Iterator<Item = &(Tag, Object, Option<Stored>)> {
+        let first = self.writes.partition_point(|(own, ..)| *own < tag);
+        self.writes[first..].iter().take_while(move |(own, ..)| *own == tag)
     }
 
     fn bytes(&self) -> usize {
@@ -115,10 +129,6 @@ impl Version {
                 Fate::Pending | Fate::Dropped => None,
             },
         }
-    }
-
-    fn is_dropped(&self) -> bool {
-        matches!(self, Self::Pending(commit) if commit.fate.get() == Fate::Dropped)
     }
 
     /// The condition that this is still the last write of the object with this tag (J3).
@@ -166,17 +176,12 @@ impl PendingCommits {
         let has_room =
             self.list.len() < COMMITS_MAX && self.objects < OBJECTS_MAX && self.bytes < BYTES_MAX;
         let is_place_free = ops.tag_end(step.0).0 <= step.1
-            && self.list.iter().all(|(_, other)| other.step.0 != step.0);
+            && self.list.iter().all(|(_, other)| other.premises.step.0 != step.0);
         has_room && (is_place_free || broken!(PlaceUnjudged)) && self.are_unchanged(ops, reads)
     }
 
     /// Handles an applied record with these tags. `local` is its id, if this incarnation has appended it.
-    pub fn apply(
-        &mut self,
-        seq: SeqNum,
-        local: Option<LocalId>,
-        tags: impl Iterator<Item = Tag> + Clone,
-    ) {
+    pub fn apply(&mut self, seq: SeqNum, local: Option<LocalId>, tags: impl Iterator<Item = Tag>) {
         if self.list.is_empty() {
             return;
         }
@@ -190,19 +195,29 @@ impl PendingCommits {
             return;
         }
 
-        let has = |tag: Tag| tags.clone().any(|own| own == tag);
+        let mut tags = Vec::from_iter(tags);
+        tags.sort_unstable();
+        let has = |tag: Tag| tags.binary_search(&tag).is_ok();
         self.drop_where(|Premises { step, reads }| {
             let is_changed = |(tag, read): &(Tag, Version)| has(*tag) && read.position().is_some();
-            has(step.0) && !broken!(PlaceUnjudged)
-                || reads.iter().any(is_changed) && !broken!(StaysAfterConflict)
+            let changes_read = |tag: &Tag| {
+                let first = reads.partition_point(|(own, _)| own < tag);
+                reads[first..].iter().take_while(|(own, _)| own == tag).any(is_changed)
+            };
+            // A narrow record does not pay for a wide commit, nor the other way round.
+            let is_outdated = match tags.len() < reads.len() {
+                true => tags.iter().any(changes_read),
+                false => reads.iter().any(is_changed),
+            };
+            has(step.0) && !broken!(PlaceUnjudged) || is_outdated && !broken!(StaysAfterConflict)
         });
     }
 
     /// Drops some commits, and all that follow a dropped one.
     fn drop_where(&mut self, mut is_doomed: impl FnMut(&Premises) -> bool) {
         let mut index = 0;
-        while let Some((_, premises)) = self.list.get(index) {
-            let follows_dropped = premises.reads.iter().any(|(_, read)| read.is_dropped());
+        while let Some((_, Listed { premises, followed })) = self.list.get(index) {
+            let follows_dropped = followed.iter().any(|commit| commit.fate.get() == Fate::Dropped);
             if is_doomed(premises) || follows_dropped && !broken!(FollowerStays) {
                 self.remove(index, Fate::Dropped);
             } else {
@@ -212,7 +227,7 @@ impl PendingCommits {
     }
 
     fn remove(&mut self, index: usize, fate: Fate) {
-        let Some((commit, premises)) = self.list.remove(index) else { return };
+        let Some((commit, Listed { premises, .. })) = self.list.remove(index) else { return };
         self.objects -= commit.writes.len() + premises.reads.len();
         self.bytes -= commit.bytes();
         commit.settle(fate);
@@ -230,19 +245,28 @@ impl<'a> Listing<'a> {
     pub(crate) fn new(
         all: &'a RefCell<PendingCommits>,
         local: LocalId,
-        premises: Premises,
+        mut premises: Premises,
         writes: Writes,
         now_ns: u64,
     ) -> Self {
-        let writes =
-            writes.into_iter().map(|(object, value)| (object.tag(), object, value)).collect();
+        let mut writes =
+            Vec::from_iter(writes.into_iter().map(|(object, value)| (object.tag(), object, value)));
+        writes.sort_unstable_by_key(|(tag, ..)| *tag);
+        premises.reads.sort_unstable_by_key(|(tag, _)| *tag);
+        let mut followed =
+            Vec::from_iter(premises.reads.iter().filter_map(|(_, read)| match read {
+                Version::Pending(commit) => Some(Rc::clone(commit)),
+                Version::At(_) => None,
+            }));
+        followed.sort_unstable_by_key(|commit| commit.local.0);
+        followed.dedup_by_key(|commit| commit.local);
         let (fate, wakers) = (Cell::new(Fate::Pending), RefCell::default());
         let commit = Rc::new(PendingCommit { local, writes, now_ns, fate, wakers });
 
         let mut pending = all.borrow_mut();
         pending.objects += commit.writes.len() + premises.reads.len();
         pending.bytes += commit.bytes();
-        pending.list.push_back((Rc::clone(&commit), premises));
+        pending.list.push_back((Rc::clone(&commit), Listed { premises, followed }));
         Self(all, commit)
     }
 }
@@ -268,8 +292,7 @@ impl Predecessors {
     ) -> Option<(&Rc<PendingCommit>, Option<&Stored>)> {
         let tag = object.tag();
         self.0.iter().rev().find_map(|commit| {
-            let written =
-                commit.writes.iter().find(|(own, name, _)| *own == tag && name == object)?;
+            let written = commit.writes_with(tag).find(|(_, name, _)| name == object)?;
             Some((commit, written.2.as_ref()))
         })
     }

@@ -12,7 +12,7 @@
 //! In each case, an attempt that may have missed something ends with [`Stop::RunLost`]. It has had no effect,
 //! and the driver begins anew at the end of the log.
 
-use halfmoon_wire::limits::CONDITIONS_MAX;
+use halfmoon_wire::limits::{CONDITIONS_MAX, narrow};
 use halfmoon_wire::{Condition, SeqNum, Tag, tag};
 
 use crate::payload::{Body, PLAIN_WRITE, WRITE_BEFORE_FENCE};
@@ -20,6 +20,8 @@ use crate::{Attempt, Ops, ProtocolResult, Stop};
 
 /// The conditions that an append has besides its own and those of FR1, at most.
 const OTHER_CONDITIONS_MAX: usize = 8;
+/// A root with more reads than this asks for the end of the log. That costs less than their conditions.
+const READS_MAX: usize = 256;
 
 /// What is known of the cursor at which a root has begun.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -86,11 +88,15 @@ impl<O: Ops> Attempt<O> {
         let is_commit = matches!(body, Body::Commit { transaction, .. }
             if ![PLAIN_WRITE, WRITE_BEFORE_FENCE].contains(transaction));
         let reads = self.reads_to_confirm(is_commit && !own.is_empty())?;
-        let all = reads.map(|(tag, after)| Condition::NothingAfter { tag, after });
+        let reads =
+            reads.take(READS_MAX + 1).map(|(tag, after)| Condition::NothingAfter { tag, after });
+        let mut conditions = Vec::from_iter(reads);
+        let are_all = conditions.len() <= READS_MAX;
+        conditions.retain(|it| !own.contains(it));
 
-        let room = CONDITIONS_MAX.saturating_sub(OTHER_CONDITIONS_MAX + own.len());
-        let conditions: Vec<_> = all.filter(|it| !own.contains(it)).take(room + 1).collect();
-        if conditions.len() <= room { Ok(conditions) } else { Err(Stop::RunLost) }
+        let max = if self.is_wide() { CONDITIONS_MAX } else { narrow::CONDITIONS_MAX };
+        let fits = conditions.len() + own.len() + OTHER_CONDITIONS_MAX <= max;
+        if are_all && fits { Ok(conditions) } else { Err(Stop::RunLost) }
     }
 
     /// The tag of all that the root has read, and where. `is_body_checked` leaves out the reads of the

@@ -8,10 +8,10 @@
 use halfmoon_wire::{SeqNum, tag};
 
 use crate::ops::{Base, Written};
-use crate::payload::{Body, Stored};
+use crate::payload::{self, Body, Stored};
 use crate::reservations::{Access, Reservation as _};
-use crate::step_log::{Step, load, parse};
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop, ids};
+use crate::step_log::{Step, load};
+use crate::{Attempt, Fault, Object, Ops, ProtocolResult, Stop, ids};
 
 /// Reads `object` as it was at `cursor`: from its last write record up to there, or else from its base.
 pub(crate) async fn read<O: Ops>(
@@ -137,12 +137,13 @@ pub(crate) async fn last_record<O: Ops>(
     mut max: SeqNum,
 ) -> ProtocolResult<Option<(SeqNum, Option<Stored>)>, O> {
     let stream = tag::object(&object.table, &object.key);
-    while let Some(record) = ops.last(stream, max).await.map_err(Stop::Ops)? {
-        if let Some(written) = parse(&record)?.into_written_value(object) {
-            return Ok(Some((record.seq, written)));
+    let look = |payload: &[u8]| payload::written_value(payload, object);
+    while let Some((seq, written)) = ops.look_at_last(stream, max, look).await.map_err(Stop::Ops)? {
+        if let Some(written) = written.map_err(|source| Fault::Corrupt { seq, source })? {
+            return Ok(Some((seq, written)));
         }
         // The record is of another object that has the same tag.
-        max = record.seq.prev();
+        max = seq.prev();
     }
     Ok(None)
 }

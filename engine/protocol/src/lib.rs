@@ -123,7 +123,9 @@ pub use attempt::Attempt;
 pub use checkpoint::history_encoded_again;
 pub use error::{Fault, ProtocolResult, Stop};
 pub use halfmoon_wire::Refused;
-pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
+pub use halfmoon_wire::limits::{
+    INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, narrow,
+};
 pub use halfmoon_wire::payload::{self, Mode};
 pub use ops::{Object, Ops};
 pub use read_set::ReadSet;

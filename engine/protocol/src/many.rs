@@ -12,7 +12,7 @@ use crate::ops::Value as _;
 use crate::reread::Look;
 use crate::transaction::Frame;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, fence,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Stop, Switching, TableSpec, fence,
     halfmoon_read, switching, transaction,
 };
 
@@ -63,32 +63,38 @@ impl<O: Ops> Attempt<O> {
         let cursor = frame.map_or(self.point.cursor, Frame::reads_log_at);
 
         // The history of a checkpoint, or the transaction itself, may have the answer to a read.
-        let looks = objects.iter().map(async |object| {
-            let is_known = self.is_before_checkpoint()
+        let is_known = |object: &Object| {
+            self.is_before_checkpoint()
                 || frame.is_some_and(|it| {
-                    it.writes.contains_key(object) || it.pending_write(object).is_some()
-                });
-            match is_known {
-                true => Ok(None),
-                false => halfmoon_read::read_at(self, object, cursor).await.map(Some),
-            }
-        });
-        let found = self.ops.all(looks).await?;
+                    it.write_of(object).is_some() || it.pending_write(object).is_some()
+                })
+        };
+        let are_known = Vec::from_iter(objects.iter().map(is_known));
+        let wanted =
+            Vec::from_iter(objects.iter().zip(&are_known).filter(|it| !it.1).map(|it| it.0));
+        let short = self.ops.short_values(&wanted, cursor).await.map_err(Stop::Ops)?;
+        let others = wanted.iter().zip(&short).filter(|(_, short)| short.is_none());
+        let others = self
+            .ops
+            .all(others.map(|(object, _)| halfmoon_read::read_at(self, object, cursor)))
+            .await?;
+        let mut others = others.into_iter();
+        let mut found = short.into_iter().map(|short| short.or_else(|| others.next()));
 
         let mut values = Vec::with_capacity(objects.len());
-        for (object, found) in objects.into_iter().zip(found) {
-            let tag = object.tag();
-            let value = match found {
+        for (object, is_known) in objects.into_iter().zip(are_known) {
+            let value = match if is_known { None } else { found.next().flatten() } {
                 Some(value) if broken!(ReadManyForgotten) => value,
                 Some(value) => {
-                    transaction::note_read(self, object.clone())?; // G1
+                    transaction::note_read(self, &object)?; // G1
+                    values.push(self.seen(table, &object, cursor, value));
                     self.note_read(object, cursor);
-                    value
+                    continue;
                 }
-                None if self.transaction.is_some() => transaction::read(self, object).await?,
-                None => halfmoon_read::read(self, object, cursor).await?,
+                None if self.transaction.is_some() => transaction::read(self, &object).await?,
+                None => halfmoon_read::read(self, object.clone(), cursor).await?,
             };
-            values.push(self.seen(table, tag, cursor, value));
+            values.push(self.seen(table, &object, cursor, value));
         }
         Ok(values)
     }

@@ -230,6 +230,27 @@ pub trait Ops {
         max: SeqNum,
     ) -> impl Future<Output = Result<Option<StreamRecord>, Self::Error>>;
 
+    /// Like [`Self::last`], but `look` gets the payload where it is. Returns the position, too.
+    fn look_at_last<T>(
+        &self,
+        tag: Tag,
+        max: SeqNum,
+        look: impl Fn(&[u8]) -> T,
+    ) -> impl Future<Output = Result<Option<(SeqNum, T)>, Self::Error>> {
+        async move { Ok(self.last(tag, max).await?.map(|record| (record.seq, look(&record.payload)))) }
+    }
+
+    /// The values that objects of one table have at `cursor`, as far as they are quick to find together (O3).
+    /// `Some(None)`: the object does not exist. `None`: the caller has to read it by itself.
+    #[expect(clippy::type_complexity, reason = "a name would hide what the options are")]
+    fn short_values(
+        &self,
+        objects: &[&Object],
+        _cursor: SeqNum,
+    ) -> impl Future<Output = Result<Vec<Option<Option<Self::Value>>>, Self::Error>> {
+        std::future::ready(Ok(vec![None; objects.len()]))
+    }
+
     /// The length of a sub-stream in the local index, and the position of its last record; 0 if it has none.
     fn tag_end(&self, tag: Tag) -> (u64, SeqNum);
 

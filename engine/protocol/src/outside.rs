@@ -22,14 +22,13 @@ use crate::payload::Body;
 use crate::reservations::{Access, Reservation as _};
 use crate::step_log::store_all;
 use crate::{
-    Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec, external, switching,
-    watch,
+    Object, Ops, Protocol, ProtocolResult, Stop, TableSpec, external, narrow, switching, watch,
 };
 
 /// The most objects of a table that [`begin_writes`] takes at once.
 #[must_use]
 pub const fn writes_max(table: &TableSpec) -> usize {
-    if table.watched { TXN_WRITES_MAX / 2 } else { TXN_WRITES_MAX }
+    if table.watched { narrow::WRITES_MAX / 2 } else { narrow::WRITES_MAX }
 }
 
 /// Reads an object. If the log alone has it, this is its value at the position `at`.

@@ -26,7 +26,7 @@ use crate::payload::Stored;
 use crate::transaction::{self, Buffered, Frame, Whole};
 use crate::{
     Attempt, Fault, Object, Ops, ProtocolResult, Refused, Stop, TableSpec, external, halfmoon_read,
-    ids, step_log, watch,
+    ids, step_log,
 };
 
 /// A patch in a record is at most one part in so many of its value (P4).
@@ -61,26 +61,21 @@ impl<O: Ops> Attempt<O> {
         transaction::wait_if_due(self, Some(&object)).await?;
         let Some(open) = &self.transaction else { return Err(Refused::NoTransaction.into()) };
 
-        let large_len = match open.frame.writes.get(&object) {
-            Some(written) => written.as_ref().and_then(|it| it.len_if_large(&self.ops)),
+        let large_len = match open.frame.write_of(&object) {
+            Some(written) => written.and_then(|it| it.len_if_large(&self.ops)),
             None => self.read_len_if_large(&object).await?,
         };
         let Some(len) = large_len else {
             // The function does not get this value, so that is no read of its own (CW1).
-            let old = external::from_log(table, transaction::read(self, object).await?);
+            let old = external::from_log(table, transaction::read(self, &object).await?);
             let mut value = old.map(|old| old.to_vec()).unwrap_or_default();
             patch::write_at(&mut value, offset, bytes)?;
             return self.write(table, key, Some(self.ops.value(value))).await;
         };
 
         let patch = Patch::of_range(len, offset, bytes)?;
-        if table.watched {
-            watch::write_mark(self, &object).await?;
-        }
-        let tag = object.tag();
-        transaction::change(self, object, patch).await?;
-        transaction::note_written(self, tag, true);
-        Ok(())
+        transaction::admit_write(self, (table, &object), patch.value_len(), true)?;
+        transaction::change(self, &object, patch).await
     }
 
     /// Reads no more than the length of a large value, for the open transaction.
@@ -100,7 +95,7 @@ impl<O: Ops> Attempt<O> {
         let Some(len) = len else { return Ok(None) };
 
         if !broken!(RangeIsNoRead) {
-            transaction::note_read(self, object.clone())?; // P2
+            transaction::note_read(self, object)?; // P2
         }
         if !broken!(RangeNotInHistory) {
             self.note_len(object.clone(), len);
@@ -116,7 +111,7 @@ impl<O: Ops> Attempt<O> {
         object: &Object,
         value: &O::Value,
     ) -> ProtocolResult<Option<Patch>, O> {
-        if !frame.reads.contains(object) && !broken!(BlindWritePatched) {
+        if !frame.has_read(object) && !broken!(BlindWritePatched) {
             return Ok(None); // P2
         }
         let Some(form) = self.stored_form(frame, object).await? else { return Ok(None) };

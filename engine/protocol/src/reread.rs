@@ -23,7 +23,7 @@ use crate::read_set::LastRead;
 use crate::reservations::{Access, Reservation, Wanted};
 use crate::step_log::Logged;
 use crate::transaction::{self, Commit, Open, Run, Writes};
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX};
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop, narrow};
 
 /// The stretch that an attempt is in, or was in last.
 #[derive(Clone, Copy, Default)]
@@ -206,7 +206,7 @@ impl<O: Ops> Attempt<O> {
         }
         stretch.kind = match (stretch.kind, look) {
             (Kind::Ended, _) => Kind::Ended,
-            (Kind::Reads(count), Look::Reads(more)) if count + more <= TXN_READS_MAX => {
+            (Kind::Reads(count), Look::Reads(more)) if count + more <= narrow::READS_MAX => {
                 Kind::Reads(count + more)
             }
             (Kind::Reads(_) | Kind::Mixed, _) => Kind::Mixed,
@@ -269,7 +269,7 @@ impl<O: Ops> Attempt<O> {
     /// Whether the transaction of RR3 is open, and has room for so many further reads.
     pub(crate) fn fits_reread(&self, reads: usize) -> bool {
         self.reread_transaction()
-            .is_some_and(|open| open.frame.reads.len() + reads <= TXN_READS_MAX)
+            .is_some_and(|open| open.frame.reads() + reads <= narrow::READS_MAX)
     }
 
     /// Carries out an operation that can be part of the transaction of RR3: within that, if it is open.

@@ -33,8 +33,9 @@ use std::future::Future;
 use std::task::{Poll, Waker};
 
 use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, RecordKind, RecordRef, Tag, tag};
+use rustc_hash::FxHashMap;
 
-use crate::{Object, TXN_READS_MAX, TXN_WRITES_MAX};
+use crate::{Object, TXN_READS_MAX, TXN_WRITES_MAX, narrow};
 pub use access::Access;
 use access::Objects;
 pub(crate) use claims::check_claim;
@@ -48,8 +49,10 @@ pub const RESERVATION_MIN_NS: u64 = 250_000_000;
 /// The most transactions and writes of one engine that have a reservation or wait for one. Further ones go on
 /// without a reservation. This is far more than an engine has workers.
 pub const TICKETS_MAX: usize = 16 * 1024;
-/// The most objects of one reservation: as many as a transaction can read and write.
-pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + TXN_WRITES_MAX;
+/// The most objects of one reservation: as many as a transaction can read and write, with their marks.
+pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + 2 * TXN_WRITES_MAX;
+/// The same before lane version 13. Older engines parse no longer claim.
+pub const NARROW_OBJECTS_MAX: usize = narrow::READS_MAX + narrow::WRITES_MAX;
 
 /// The pace of an object is known after so many transactions. It is about their mean.
 const PACE_SAMPLES: u32 = 4;
@@ -151,7 +154,7 @@ struct Pace {
 #[derive(Clone, Debug)]
 pub struct Reservations {
     tickets: BTreeMap<Arrival, Ticket>,
-    queues: BTreeMap<Tag, Queue>,
+    queues: FxHashMap<Tag, Queue>,
     /// The granted reservations, by the time when they end.
     ends: BTreeSet<(u64, Arrival)>,
     claims: Claims,
@@ -264,7 +267,7 @@ impl Reservations {
 
         let earlier = self.remove(arrival);
         if let Some(Ticket { request: held, .. }) = &earlier {
-            request.objects.add_within_limit(held.objects.iter());
+            request.objects.add_within(self.claims.objects_max(), held.objects.iter());
         }
         let stays = |turn: &mut Tag| !request.needs_turn && self.claims.serves(*turn, &request);
         let mut left_turn = earlier.as_ref().and_then(|ticket| ticket.turn);
@@ -297,7 +300,7 @@ impl Reservations {
         let added = missing.iter().filter(|(.., held)| held.is_none()).count();
         if request.needs_turn
             || !may_go_on
-            || held.len() + added > RESERVATION_OBJECTS_MAX
+            || held.len() + added > self.claims.objects_max()
             || missing.iter().any(|(object, access, held)| self.is_taken(*object, *access, *held))
         {
             return false;
@@ -309,7 +312,9 @@ impl Reservations {
             holders[*access as usize] += 1;
         }
         let missing = missing.into_iter().map(|(object, access, _)| (object, access));
-        self.tickets.entry(arrival).and_modify(|it| it.request.objects.add_within_limit(missing));
+        self.tickets
+            .entry(arrival)
+            .and_modify(|it| it.request.objects.add_within(RESERVATION_OBJECTS_MAX, missing));
         true
     }
 
@@ -389,13 +394,11 @@ impl Reservations {
     /// claims.
     fn follow_claims(&mut self, now_ns: u64) {
         let mut to_grant = BTreeSet::new();
-        while let Some(object) = self.claims.next_changed() {
-            for (turn, objects) in self.claims.begin_next(object, now_ns) {
+        while let Some(changed) = self.claims.take_changed() {
+            for (turn, objects) in self.claims.begin_next(&changed, now_ns) {
                 self.begin_turn(turn, &objects);
             }
-            let waiting: Vec<_> =
-                self.queues.get(&object).into_iter().flat_map(Queue::waiting).collect();
-            for arrival in waiting {
+            for arrival in self.waiting_for(changed.into_iter()) {
                 let before = self.tickets.get(&arrival).map(|ticket| ticket.state);
                 self.enqueue(arrival, now_ns);
                 let moved = self.tickets.get(&arrival).filter(|it| Some(it.state) != before);
@@ -405,11 +408,17 @@ impl Reservations {
         self.grant_next(to_grant.into_iter().map(|object| (object, Access::Change)), now_ns);
     }
 
+    /// The transactions that wait for any of these objects.
+    fn waiting_for(&self, objects: impl Iterator<Item = Tag>) -> BTreeSet<Arrival> {
+        let mut waiting = BTreeSet::new();
+        waiting.extend(objects.filter_map(|it| self.queues.get(&it)).flat_map(Queue::waiting));
+        waiting
+    }
+
     /// Finds the members of a turn of this engine (Q5).
     fn begin_turn(&mut self, turn: Tag, objects: &Objects) {
         let mut members = 0;
-        for arrival in objects.tags().filter_map(|it| self.queues.get(&it)).flat_map(Queue::waiting)
-        {
+        for arrival in self.waiting_for(objects.tags()) {
             if let Some(ticket) = self.tickets.get_mut(&arrival)
                 && ticket.turn.is_none()
                 && (ticket.request.needs_turn || ticket.request.objects.clash_with(objects))
@@ -424,10 +433,11 @@ impl Reservations {
 
     /// Grants what can be granted now that somebody has left these objects.
     fn grant_next(&mut self, left: impl Iterator<Item = (Tag, Access)>, now_ns: u64) {
+        let mut next = BTreeSet::new();
         for (object, access) in left {
-            let next = self.queues.get(&object).into_iter().flat_map(|it| it.next_after(access));
-            Vec::from_iter(next).into_iter().for_each(|it| self.grant_if_free(it, now_ns));
+            next.extend(self.queues.get(&object).into_iter().flat_map(|it| it.next_after(access)));
         }
+        next.into_iter().for_each(|arrival| self.grant_if_free(arrival, now_ns));
     }
 
     /// Whether somebody waits for an object that this transaction has reserved.

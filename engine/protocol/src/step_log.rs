@@ -533,6 +533,11 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     }
 
     // If the first step of a root is a detached call, the tag *intent* was added twice.
+    if tags.len() > crate::narrow::TAGS_MAX {
+        let mut seen =
+            rustc_hash::FxHashSet::with_capacity_and_hasher(tags.len(), rustc_hash::FxBuildHasher);
+        return tags.retain(|tag| seen.insert(*tag));
+    }
     let mut kept = 0;
     for index in 0..tags.len() {
         if !tags[..kept].contains(&tags[index]) {

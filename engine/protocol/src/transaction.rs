@@ -34,6 +34,7 @@
 
 mod commit;
 mod frame;
+mod objects;
 mod writes;
 
 use halfmoon_wire::{SeqNum, tag};
@@ -42,11 +43,11 @@ use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, FIRST_REREAD, Followed};
 use crate::reread::Look;
-use crate::reservations::{Access, Reservation};
+use crate::reservations::{Access, NARROW_OBJECTS_MAX, Reservation};
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop};
 pub use frame::Frame;
 use frame::Sight;
-pub(crate) use frame::{Buffered, Whole, change, note_read, note_written, read, write};
+pub(crate) use frame::{Buffered, Whole, admit_write, change, note_read, read, write};
 
 /// The outcome of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -202,6 +203,8 @@ pub(crate) async fn wait_if_due<O: Ops>(
     let is_wanted =
         |(object, access): &(Object, Access)| commit::is_wanted(attempt, (object, *access));
     let is_due = match next {
+        // Each read would search all objects.
+        Some(_) if objects.len() > NARROW_OBJECTS_MAX => true,
         Some(next) => {
             let earlier = objects.iter().find(|(object, _)| object == next);
             commit::is_wanted(attempt, (next, earlier.map_or(Access::Read, |(_, access)| *access)))
@@ -264,7 +267,7 @@ pub(crate) async fn end<O: Ops>(
 
     attempt.to_reserve = None;
     if writes == Writes::Forgotten {
-        frame.writes.clear();
+        frame.forget_writes();
     }
 
     let commit = commit::commit(attempt, &frame, run).await?;
@@ -281,11 +284,11 @@ pub(crate) async fn end<O: Ops>(
 fn note_uses<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, writes: Writes) {
     let committed_at = attempt.point.cursor;
     let read_at = if frame.predecessors().is_some() { committed_at } else { frame.reads_log_at() };
-    for (object, used) in &frame.uses {
-        match (used.read, used.written.filter(|_| writes == Writes::Kept)) {
-            (Some(_), Some(exists)) => attempt.note_seen(*object, committed_at, exists),
-            (Some(exists), None) => attempt.note_seen(*object, read_at, exists),
-            (None, Some(exists)) => attempt.note_written(*object, committed_at, exists),
+    for (_, used) in frame.uses() {
+        match (used.seen, used.written.filter(|_| writes == Writes::Kept)) {
+            (Some(_), Some(exists)) => attempt.note_seen(used.tag, committed_at, exists),
+            (Some(exists), None) => attempt.note_seen(used.tag, read_at, exists),
+            (None, Some(exists)) => attempt.note_written(used.tag, committed_at, exists),
             (None, None) => {}
         }
     }

@@ -18,9 +18,7 @@ use crate::ops::Written;
 use crate::payload::{Body, Stored};
 use crate::step_log::store;
 use crate::suspend::Asleep;
-use crate::{
-    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, transaction,
-};
+use crate::{Object, Ops, ProtocolResult, halfmoon_read};
 
 /// The outcome of [`resolve`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,20 +29,6 @@ pub enum Resolved<V> {
     Before(Written<V>),
     /// The promise was written meanwhile. The caller has to try again.
     Again,
-}
-
-/// Writes the mark of an object in the open transaction, if that has room for the object, too.
-pub(crate) async fn write_mark<O: Ops>(
-    attempt: &mut Attempt<O>,
-    object: &Object,
-) -> ProtocolResult<(), O> {
-    if let Some(open) = &attempt.transaction
-        && open.frame.writes.len() + 2 > TXN_WRITES_MAX
-        && !open.frame.writes.contains_key(object)
-    {
-        return Err(Refused::TransactionTooLarge.into());
-    }
-    transaction::write(attempt, wait::mark(object), Some(attempt.ops.inline(&[]))).await
 }
 
 /// Resolves a promise from outside, unless it has a value at the position `at`. The caller holds the log from

@@ -288,6 +288,9 @@ struct Transaction {
     reads: BTreeSet<Object>,
     /// `None`: the object is deleted.
     writes: BTreeMap<Object, Option<Vec<u8>>>,
+    tally: halfmoon_wire::tally::WriteTally,
+    /// What each written object counts there.
+    counted: BTreeMap<Object, usize>,
     /// Whether a caller has begun the transaction.
     is_inherited: bool,
     /// The id of the last instance when this function entered the transaction. If its part runs again, its
@@ -568,7 +571,8 @@ impl FakeEngine {
         self.operations += attempt.operations as u64 + OPERATIONS_OF_ATTEMPT;
         match (attempt.transaction, &end_of_attempt, &mut caller.transaction) {
             (Some(open), AttemptEnd::Ended(_), Some(of_caller)) => {
-                (of_caller.reads, of_caller.writes) = (open.reads, open.writes);
+                let Transaction { is_inherited, last_instance, .. } = **of_caller;
+                **of_caller = Transaction { is_inherited, last_instance, ..open };
             }
             (Some(open), ..) => self.last_instance = open.last_instance,
             (None, ..) => {}

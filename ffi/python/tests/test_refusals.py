@@ -44,7 +44,7 @@ def sleeps(ctx: hm.Ctx, mib: int) -> None:
     ("function", "most", "refusal"),
     [
         (writes, 0, "a read_only function may not write"),
-        (reads, 96, "a transaction may read 96"),
+        (reads, 10_000, "a transaction may read 10000"),
         (nests, 15, "calls are nested more than 16 deep"),
         (sleeps, 63, "the call cannot wait"),
     ],

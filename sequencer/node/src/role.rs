@@ -17,7 +17,7 @@ use halfmoon_order::{LearnError, Recovered, RecoveryError};
 use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
 };
-use halfmoon_wire::limits::HISTORY_MAX;
+use halfmoon_wire::limits::{APPEND_MAX_BYTES, HISTORY_MAX};
 use halfmoon_wire::{
     DecodeError, Epoch, Hello, Incarnation, Message, NodeId, Role as WireRole, SafePoint, SeqNum,
 };
@@ -38,6 +38,11 @@ const READ_TIMEOUT_NS: u64 = 1_000_000_000;
 
 /// The longest such time, in ns.
 const READ_TIMEOUT_MAX_NS: u64 = 64_000_000_000;
+
+/// The size of the ring of each lane, in bytes. An append has conditions, so it may be longer than any record.
+const RING_BYTES: usize = 5 << 20;
+const _: () =
+    assert!(APPEND_MAX_BYTES + 4096 <= RING_BYTES / halfmoon_transport::mailbox::MESSAGE_DIVISOR);
 
 /// A sequencer that finds more epochs than this in the log waits before it begins another one. The active
 /// sequencer trims old epochs from the log within seconds. So the log has this many only if sequencers crash
@@ -114,8 +119,10 @@ impl<T: Transport> Role<T> {
     pub fn new(transport: T, options: Options) -> Self {
         let hello = hello(&options, Epoch(0));
         let versions = options.versions;
-        let endpoint =
-            Endpoint::new(transport, EndpointOptions { versions, ..EndpointOptions::new(hello) });
+        let endpoint = Endpoint::new(
+            transport,
+            EndpointOptions { versions, ring_bytes: RING_BYTES, ..EndpointOptions::new(hello) },
+        );
         let standby = new_standby(&options, options.waits_for_first_heartbeat);
 
         let core = Core {

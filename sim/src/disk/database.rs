@@ -108,6 +108,7 @@ struct Read {
 /// What a read asks for.
 enum Wanted {
     Value { key: Arc<[u8]> },
+    Values { keys: Arc<[Key]> },
     Binary { hash: [u8; 32], offset: u64 },
     Page { after: Arc<[u8]> },
     PageOfView { after: Arc<[u8]> },
@@ -225,6 +226,18 @@ impl DatabaseFiles {
                 let value = self.current.0.get(&key).cloned();
                 let failure = self.failed_read(id, Some(key).zip(value.clone()).as_slice());
                 failure.unwrap_or(KeyValueEvent::Value { id, value })
+            }
+            Wanted::Values { keys } => {
+                // A real database, too, may leave the last ones out.
+                let keys = &keys[..keys.len() - usize::from(id % 4 == 0).min(keys.len())];
+                let values =
+                    Vec::from_iter(keys.iter().map(|key| self.current.0.get(key).cloned()));
+                let pairs = keys
+                    .iter()
+                    .zip(&values)
+                    .filter_map(|(key, it)| Some((key.clone(), it.clone()?)));
+                self.failed_read(id, &Vec::from_iter(pairs))
+                    .unwrap_or(KeyValueEvent::Values { id, values })
             }
             Wanted::Binary { hash, offset } => {
                 KeyValueEvent::Binary { id, piece: self.current.binary(&hash, offset) }
@@ -437,6 +450,10 @@ impl KeyValue for SimDatabase {
 
     fn read(&mut self, id: u64, key: Arc<[u8]>) {
         self.start_read(id, Wanted::Value { key });
+    }
+
+    fn read_many(&mut self, id: u64, keys: Arc<[Key]>) {
+        self.start_read(id, Wanted::Values { keys });
     }
 
     fn read_binary(&mut self, id: u64, hash: [u8; 32], offset: u64) {

@@ -29,7 +29,7 @@ const CALL_NS: RangeInclusive<u64> = 100 * MICRO..=3 * MILLI;
 
 /// Bytes of the sequencer's window. The value is small, so that followers can fall behind the window. The
 /// sequencer raises it to the smallest size that a window can have.
-const WINDOW_BYTES: usize = halfmoon_wire::limits::RECORD_MAX_BYTES + (64 << 10);
+const WINDOW_BYTES: usize = halfmoon_wire::limits::narrow::RECORD_MAX_BYTES + (64 << 10);
 
 const OPENED_ONCE: &str = "no two sequencers open the same epoch";
 const ONE_TWIN_ENDS: &str = "a sequencer ends as a twin only if the other one runs";

@@ -31,6 +31,10 @@ pub(super) enum Way {
     AroundSleep,
     /// A transaction makes only the write.
     WriteInTransaction,
+    /// A [wide](super::wide) transaction does both.
+    Widely,
+    /// The same with a watched table, before a sleep.
+    WidelyWatched,
 }
 
 /// How a program looks at a counter.
@@ -46,7 +50,7 @@ pub(super) enum Look {
 }
 
 impl Way {
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 9] = [
         Self::Plainly,
         Self::BetweenWrites,
         Self::ByCallee,
@@ -54,17 +58,20 @@ impl Way {
         Self::AroundEffect,
         Self::AroundSleep,
         Self::WriteInTransaction,
+        Self::Widely,
+        Self::WidelyWatched,
     ];
 
     pub(super) const fn function(self) -> &'static str {
         match self {
             Self::BetweenWrites => "count-batched",
-            Self::AroundSleep => "count-later",
+            Self::AroundSleep | Self::WidelyWatched => "count-later",
             Self::Plainly
             | Self::ByCallee
             | Self::ReadByCallee
             | Self::AroundEffect
-            | Self::WriteInTransaction => "count",
+            | Self::WriteInTransaction
+            | Self::Widely => "count",
         }
     }
 }
@@ -77,7 +84,9 @@ impl Look {
 pub(super) async fn count(caller: &Caller, number: u8, way: u8) -> ProgramResult<Reply> {
     let mut way = Way::ALL[usize::from(way)];
     let mut waits = Waits::of(caller);
-    if way == Way::ByCallee {
+    if matches!(way, Way::Widely | Way::WidelyWatched) {
+        return super::wide::count(caller, number, way == Way::WidelyWatched).await;
+    } else if way == Way::ByCallee {
         return Ok(waits.end(vec![call(caller, "count", [number, Way::Plainly as u8]).await?]));
     } else if way == Way::BetweenWrites {
         write_own(caller, 0).await?;

@@ -13,7 +13,7 @@ use super::caller::{Caller, Stopped};
 use super::counters::{self, Look, Way};
 use super::payroll::{self, PAYROLL, WAGE};
 use super::queues::{self, QUEUED, SENDER};
-use super::{book, sagas, second_store, waits, webhook};
+use super::{book, sagas, second_store, waits, webhook, wide};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
 use crate::check::queues::{CLERK, PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
@@ -242,6 +242,7 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"increment"},
         {"name":"increment-slowly"},
         {"name":"settle"},
+        {"name":"write-copies"},
         {"name":"delegate"},
         {"name":"count"},
         {"name":"count-batched","batched":true},
@@ -459,6 +460,9 @@ pub(super) async fn run(
         ("increment-slowly", [counter]) => increment(&caller, *counter, SLOW_NS).await?,
         ("count" | "count-batched" | "count-later", [counter, way]) => {
             counters::count(&caller, *counter, *way).await?
+        }
+        (wide::COPIER, [counter, table]) => {
+            wide::write_second_half(&caller, *counter, *table).await?
         }
         ("settle", [counter]) => counters::settle(&caller, *counter).await?,
         ("peek", [counter, look]) => counters::peek(&caller, *counter, *look).await?,

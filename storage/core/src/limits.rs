@@ -30,8 +30,10 @@ pub const TAIL_MAX_BYTES: usize = 16 << 20;
 /// busy node does not have to read them back from disk to fold them.
 pub const TAIL_UNFOLDED_FACTOR: usize = 4;
 /// The smallest segment. Such a segment has room for its first batch with the longest history of epochs (just
-/// over 64 KiB), and for a batch with the longest record.
+/// over 64 KiB), and for a batch with the longest narrow record. Only tests have such segments.
 pub const SEGMENT_MIN_BYTES: u64 = 512 << 10;
+// The smallest one that can be set has room for any record.
+const _: () = assert!(halfmoon_wire::limits::RECORD_MAX_BYTES + (76 << 10) <= 1 << 20);
 /// The largest segment. Recovery reads one into memory.
 pub const SEGMENT_MAX_BYTES: u64 = 1 << 30;
 

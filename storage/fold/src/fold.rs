@@ -252,8 +252,15 @@ impl DecodedSlice {
             self.part_of(&key).deletion_candidates.insert(key);
         });
 
+        // The tags of writes are in their order, so each search goes on where the last one has ended.
+        let mut later_tags = record.tags();
         for (object, value) in entry.writes() {
-            if has_tag(object.tag()) {
+            let tag = object.tag();
+            let is_next = later_tags.any(|found| found.tag() == tag);
+            if !is_next {
+                later_tags = record.tags();
+            }
+            if is_next || later_tags.any(|found| found.tag() == tag) {
                 let key = key::base(ObjectKey { table: &object.table, key: &object.key });
                 self.part_of(&key).writes.push((key, Base::of(seq, value).encode()));
             }

@@ -421,6 +421,11 @@ impl<F: Clone> State<F> {
                         self.own_value.finish(id, value);
                     }
                 }
+                KeyValueEvent::Values { id, values } => {
+                    if let Some(read) = self.database_reads.remove(&id) {
+                        self.finish_bases(&read, &values, lanes);
+                    }
+                }
                 KeyValueEvent::Binary { id, piece } => {
                     if let Some(read) = self.database_reads.remove(&id) {
                         let reply = match &piece {
@@ -516,6 +521,7 @@ impl<F: Clone> State<F> {
                 self.read(value(ValueForm::Value, key::value(object, id), landing), lanes);
             }
             StateRequest::GetBase { min_folded, .. }
+            | StateRequest::GetBases { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
             | StateRequest::ListRange { min_folded, .. }
             | StateRequest::ListResults { min_folded, .. }
@@ -526,6 +532,9 @@ impl<F: Clone> State<F> {
             }
             StateRequest::GetBase { object, cursor, landing, .. } => {
                 self.read(value(ValueForm::Base { cursor }, key::base(object), landing), lanes);
+            }
+            StateRequest::GetBases { table, keys, cursor, .. } => {
+                self.read_bases(id, (table, keys), cursor, lanes)
             }
             StateRequest::GetResult { root, landing, .. } => {
                 self.read(value(ValueForm::Result, key::result(root), landing), lanes);

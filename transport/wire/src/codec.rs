@@ -191,6 +191,10 @@ impl<'a> Reader<'a> {
         Self { rest: bytes, what, is_skimming: true }
     }
 
+    pub(crate) const fn is_skimming(&self) -> bool {
+        self.is_skimming
+    }
+
     /// Takes what [`Self::bytes`] takes, and copies it.
     pub(crate) fn copied(&mut self, limit: usize) -> Result<Vec<u8>, DecodeError> {
         let bytes = self.bytes(limit)?;

@@ -26,6 +26,7 @@ mod retention;
 pub mod scan;
 mod state;
 pub mod tag;
+pub mod tally;
 pub mod transition;
 pub mod version;
 pub mod wait;
@@ -49,7 +50,7 @@ pub use record::{
 pub use refused::Refused;
 pub use retention::Retention;
 pub use state::{
-    Clue, Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
-    ValueSource,
+    Clue, Landing, ObjectKey, Outline, ShortBase, StateReply, StateRequest, StateView, StoredCell,
+    StoredItem, ValueSource,
 };
 pub use version::Versions;

@@ -1,7 +1,7 @@
 //! The limits of messages, records, values and calls. A node refuses what is over a limit.
 
-/// The longest record, in bytes.
-pub const RECORD_MAX_BYTES: usize = 256 * 1024;
+/// The longest record, in bytes. It fits into a segment of 1 MiB, the least that can be set.
+pub const RECORD_MAX_BYTES: usize = 944 * 1024;
 /// The longest value that is in a record itself, in bytes. Longer ones are in the state store.
 pub const INLINE_MAX_BYTES: usize = 32 * 1024;
 /// The longest value of which a record, or an engine, can have any number that other limits allow.
@@ -11,13 +11,18 @@ pub const VALUE_MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The longest input of a function, in bytes.
 pub const INPUT_MAX_BYTES: usize = 8 * 1024 * 1024;
 /// The most objects that a transaction may read. Its commit has a condition for each.
-pub const TXN_READS_MAX: usize = 96;
+pub const TXN_READS_MAX: usize = 10_000;
 /// The most objects that a transaction may write. Its commit has a tag for each.
-pub const TXN_WRITES_MAX: usize = 48;
-/// The most tags of a record.
-pub const TAGS_MAX: usize = 64;
-/// The most conditions of an append.
-pub const CONDITIONS_MAX: usize = 128;
+pub const TXN_WRITES_MAX: usize = 10_000;
+/// The most bytes of the writes of a transaction, as its [tally](crate::tally) counts them.
+pub const TXN_WRITES_MAX_BYTES: usize = 850 * 1024;
+/// The most tags of a record. A write to a watched table has two.
+pub const TAGS_MAX: usize = 2 * TXN_WRITES_MAX + 16;
+/// The most conditions of an append. A write has one if its call has read the object earlier.
+pub const CONDITIONS_MAX: usize = TXN_READS_MAX + TXN_WRITES_MAX + 128;
+/// The longest message with one append, in bytes. The ring of a sequencer has to carry it.
+pub const APPEND_MAX_BYTES: usize =
+    RECORD_MAX_BYTES + 17 * (TXN_READS_MAX + 128) + 9 * TXN_WRITES_MAX;
 /// The longest full name of a table, with its namespace, in bytes.
 pub const TABLE_NAME_MAX_BYTES: usize = 256;
 /// The longest key of an object, in bytes.
@@ -82,3 +87,19 @@ pub const CLOCK_TOLERANCE_NS: u64 = CLOCK_WRONG_NS / 2;
 /// The most calls and spawns of one tree whose inputs are remembered for another version. They take 3 MiB of
 /// an engine's memory.
 pub const STARTS_MAX: usize = 100_000;
+
+/// The limits that all records had before version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS). Only the
+/// commit of a transaction goes beyond them, and only in a call that has begun since. An earlier call may
+/// have got a refusal, which its replays have to get again.
+pub mod narrow {
+    /// The longest record, in bytes.
+    pub const RECORD_MAX_BYTES: usize = 256 * 1024;
+    /// The most reads that a record depends on.
+    pub const READS_MAX: usize = 96;
+    /// The most writes of a record, with the marks of watched objects.
+    pub const WRITES_MAX: usize = 48;
+    /// The most tags of a record.
+    pub const TAGS_MAX: usize = 64;
+    /// The most conditions of an append.
+    pub const CONDITIONS_MAX: usize = 128;
+}

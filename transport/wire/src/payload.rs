@@ -5,8 +5,9 @@
 
 mod question;
 mod terms;
+mod writes;
 
-use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
+use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use crate::patch::Patched;
 use crate::wait::line::{Queuing, Ticket};
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
 };
 pub use question::Question;
 pub use terms::{Role, Terms};
+use writes::{find_write, put_writes, take_writes};
 
 /// The name of a payload in error messages.
 const WHAT: &str = "protocol entry";
@@ -122,11 +124,37 @@ struct SkimmedInit {
 /// The instance of a record, the root of its Init, and its body without names and values.
 fn skim(payload: &[u8]) -> Result<(InstanceId, Option<SkimmedInit>, Body), DecodeError> {
     let mut reader = Reader::skimming(payload, WHAT);
-    let (instance, _run) = (reader.instance()?, reader.run()?);
-    let root = reader.option(|reader| Init::decode(reader).map(|init| init.skimmed()))?;
-    Question::decode(&mut reader)?;
+    let (instance, root) = skim_head(&mut reader)?;
     let body = Body::decode(&mut reader)?;
     reader.finish().map(|()| (instance, root, body))
+}
+
+/// Takes what comes before the body.
+fn skim_head(reader: &mut Reader<'_>) -> Result<(InstanceId, Option<SkimmedInit>), DecodeError> {
+    let (instance, _run) = (reader.instance()?, reader.run()?);
+    let root = reader.option(|reader| Init::decode(reader).map(|init| init.skimmed()))?;
+    Question::decode(reader).map(|_| (instance, root))
+}
+
+/// Like [`Entry::written_value`], for a payload. This does not parse the other writes of a long record.
+pub fn written_value(
+    payload: &[u8],
+    object: &Object,
+) -> Result<Option<Option<Stored>>, DecodeError> {
+    let mut reader = Reader::skimming(payload, WHAT);
+    skim_head(&mut reader)?;
+    match reader.u8()? {
+        1 => {
+            let is_own = reader.bytes(TABLE_NAME_MAX_BYTES)? == object.table.as_bytes()
+                && reader.bytes(KEY_MAX_BYTES)? == object.key;
+            is_own.then(|| Reader::new(reader.rest(), WHAT).option(Stored::decode)).transpose()
+        }
+        kind @ (5 | 37) => {
+            take_commit_head(&mut reader, kind).and_then(|_| find_write(reader.rest(), object))
+        }
+        25 | 30 => find_write(reader.rest(), object),
+        _ => Ok(Entry::decode(payload)?.written_value(object).map(Option::<&Stored>::cloned)),
+    }
 }
 
 /// A flag of an Init: the function is declared `read_only`.
@@ -975,15 +1003,6 @@ impl Entry {
         }
     }
 
-    /// Like [`Self::written_value`], and without a copy of the value.
-    #[must_use]
-    pub fn into_written_value(self, object: &Object) -> Option<Option<Stored>> {
-        if let Body::Write { object: written, value } = self.body {
-            return (written == *object).then_some(value);
-        }
-        self.written_value(object).map(Option::<&Stored>::cloned)
-    }
-
     /// What this record writes to `object`. The outer `None`: it does not write to this object. The inner
     /// `None`: it deletes the object.
     pub fn written_value(&self, object: &Object) -> Option<Option<&Stored>> {
@@ -1248,10 +1267,19 @@ fn put_commit<'a, 'b>(
     }
 }
 
-fn take_commit(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
+/// Takes what [`put_commit`] has written after the kind.
+fn take_commit_head(
+    reader: &mut Reader<'_>,
+    kind: u8,
+) -> Result<(u32, SeqNum, Option<Followed>), DecodeError> {
     let (transaction, cursor) = (reader.u32()?, reader.seq()?);
     let followed =
         if kind == 37 { Some(Followed { earliest_now_ns: reader.u64()? }) } else { None };
+    Ok((transaction, cursor, followed))
+}
+
+fn take_commit(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
+    let (transaction, cursor, followed) = take_commit_head(reader, kind)?;
     Ok(Body::Commit { transaction, cursor, followed, writes: take_writes(reader)? })
 }
 
@@ -1270,18 +1298,6 @@ fn put_resume(out: &mut Writer<'_>, current: bool, starts: Option<&Stored>) {
 fn take_resume(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
     let current = reader.flag()?;
     Ok(Body::Resume { current, starts: (kind == 35).then(|| Stored::decode(reader)).transpose()? })
-}
-
-fn put_writes(out: &mut Writer<'_>, writes: &[(Object, Option<Stored>)]) {
-    out.u32(u32::try_from(writes.len()).unwrap_or(u32::MAX));
-    for (object, value) in writes {
-        put_value(out, object, value.as_ref());
-    }
-}
-
-fn take_writes(reader: &mut Reader<'_>) -> Result<Vec<(Object, Option<Stored>)>, DecodeError> {
-    let count = reader.count(TAGS_MAX)?;
-    (0..count).map(|_| Ok((take_object(reader)?, reader.option(Stored::decode)?))).collect()
 }
 
 pub(crate) fn put_object(out: &mut Writer<'_>, object: &Object) {

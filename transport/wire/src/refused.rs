@@ -1,6 +1,6 @@
 //! What the protocols refuse. The engine for tests has no protocols, and refuses the same in the same words.
 
-use crate::limits::{TXN_READS_MAX, TXN_WRITES_MAX, VALUE_MAX_BYTES};
+use crate::limits::{TXN_READS_MAX, TXN_WRITES_MAX, TXN_WRITES_MAX_BYTES, VALUE_MAX_BYTES, narrow};
 
 /// A request of the function that the protocols refuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -24,10 +24,23 @@ pub enum Refused {
     /// No transaction is open.
     #[error("no transaction is open")]
     NoTransaction,
-    /// A transaction wants to read or write more objects than one commit record can name.
+    /// A transaction wants to read too many objects.
+    #[error("a transaction may read {TXN_READS_MAX} objects")]
+    TooManyReads,
+    /// A transaction wants to write too many objects.
+    #[error("a transaction may write {TXN_WRITES_MAX} objects")]
+    TooManyWrites,
+    /// The writes of a transaction do not fit into one record.
     #[error(
-        "a transaction may read {TXN_READS_MAX} and write {TXN_WRITES_MAX} objects, or {} in watched tables",
-        TXN_WRITES_MAX / 2
+        "the writes of a transaction may take {TXN_WRITES_MAX_BYTES} bytes: each takes its key, up to 2 KiB \
+         of its value, and 21 bytes, or 59 in a watched table"
+    )]
+    WritesTooLong,
+    /// A transaction wants to go beyond the [`narrow`] limits, which hold for its call.
+    #[error(
+        "a transaction may read {} and write {} objects, or {} in watched tables, if its call has begun \
+         before lane version 13",
+        narrow::READS_MAX, narrow::WRITES_MAX, narrow::WRITES_MAX / 2
     )]
     TransactionTooLarge,
     /// A function under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to use a logged table.

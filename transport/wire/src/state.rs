@@ -122,6 +122,18 @@ pub enum StateRequest<'a> {
         /// Where a large value goes.
         landing: Option<Landing>,
     },
+    /// Reads the bases of many objects, as [`Self::GetBase`] does. Since version
+    /// [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    GetBases {
+        /// The full name of their table.
+        table: &'a str,
+        /// Their [encoded](crate::many::encode_keys) keys.
+        keys: &'a [u8],
+        /// See [`Self::GetBase`].
+        min_folded: SeqNum,
+        /// See [`Self::GetBase`].
+        cursor: SeqNum,
+    },
     /// Asks how a root has ended, once its records are trimmed. The answer is a [`StateReply::Value`] with
     /// the bytes of a [`payload::KeptRoot`](crate::payload::KeptRoot).
     GetResult {
@@ -303,6 +315,8 @@ pub enum StateReply<'a> {
     /// The position of a base, and the stored value that it names, perhaps with a patch. The engine may have
     /// that value already.
     StoredBase(SeqNum, Stored),
+    /// The bases of the first keys of a [`StateRequest::GetBases`].
+    Bases(Vec<ShortBase<&'a [u8]>>),
     /// The value is longer than the landing. The node that asks has to ask again, with a landing of `len`
     /// bytes.
     NeedRoom {
@@ -362,6 +376,48 @@ pub enum StateReply<'a> {
     /// The node cannot carry out the request now, for this reason. If it was a write, it may have taken
     /// effect.
     Failed(&'a str),
+}
+
+/// One of many bases in an answer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ShortBase<V> {
+    /// The object has none.
+    Absent,
+    /// Its position, and its value. `None`: the object is deleted.
+    Present(SeqNum, Option<V>),
+    /// It takes a request of its own.
+    Other,
+}
+
+impl<'a> ShortBase<&'a [u8]> {
+    /// The same with a copy of the value.
+    #[must_use]
+    pub fn copied(self) -> ShortBase<Vec<u8>> {
+        match self {
+            Self::Absent => ShortBase::Absent,
+            Self::Present(seq, value) => ShortBase::Present(seq, value.map(<[u8]>::to_vec)),
+            Self::Other => ShortBase::Other,
+        }
+    }
+
+    fn encode(self, out: &mut Writer<'_>) {
+        match self {
+            Self::Absent => out.u8(0),
+            Self::Present(seq, value) => {
+                out.u8(1).seq(seq).option(value, |out, it| _ = out.bytes(it))
+            }
+            Self::Other => out.u8(2),
+        };
+    }
+
+    fn decode(reader: &mut Reader<'a>) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::Absent,
+            1 => Self::Present(reader.seq()?, reader.option(|it| it.bytes(MESSAGE_MAX_BYTES))?),
+            2 => Self::Other,
+            other => return Err(reader.invalid_value(u64::from(other))),
+        })
+    }
 }
 
 impl<'a> ObjectKey<'a> {
@@ -542,6 +598,9 @@ impl<'a> StateRequest<'a> {
                 out.seq(min_folded).seq(cursor);
                 put_landing(out, landing);
             }
+            Self::GetBases { table, keys, min_folded, cursor } => {
+                out.u8(21).text(table).bytes(keys).seq(min_folded).seq(cursor);
+            }
             Self::GetResult { root, min_folded, landing } => {
                 out.u8(9).u128(root.0).seq(min_folded);
                 put_landing(out, landing);
@@ -610,6 +669,12 @@ impl<'a> StateRequest<'a> {
                 min_folded: reader.seq()?,
                 after: reader.option(Reader::instance)?,
             },
+            21 => {
+                let (table, keys) =
+                    (reader.text(TABLE_NAME_MAX_BYTES)?, reader.bytes(MESSAGE_MAX_BYTES)?);
+                crate::many::decode_keys(keys)?;
+                Self::GetBases { table, keys, min_folded: reader.seq()?, cursor: reader.seq()? }
+            }
             11 => Self::View { from: reader.seq()? },
             16 => Self::Compare {
                 after: reader.bytes(STORED_KEY_MAX_BYTES)?,
@@ -686,6 +751,10 @@ impl<'a> StateReply<'a> {
                 });
             }
             Self::StoredBase(seq, stored) => stored.encode(out.u8(19).seq(*seq)),
+            Self::Bases(bases) => {
+                out.u8(20).u32(u32::try_from(bases.len()).unwrap_or(u32::MAX));
+                bases.iter().for_each(|base| base.encode(out));
+            }
             Self::NeedRoom { len } => {
                 out.u8(3).u32(*len);
             }
@@ -743,6 +812,11 @@ impl<'a> StateReply<'a> {
             }
             9 => Self::TooOld,
             19 => Self::StoredBase(reader.seq()?, Stored::decode(reader)?),
+            20 => {
+                let bases =
+                    (0..reader.count(crate::many::KEYS_MAX)?).map(|_| ShortBase::decode(reader));
+                Self::Bases(bases.collect::<Result<_, _>>()?)
+            }
             17 => Self::Same { folded: reader.seq()? },
             18 => Self::Hole {
                 folded: reader.seq()?,

@@ -248,6 +248,16 @@ fn state_samples() -> Vec<Message<'static>> {
         state(StateRequest::GetBase { object, min_folded: SeqNum(2), cursor: SeqNum(6), landing }),
         state(StateRequest::GetResult { root: InstanceId(9), min_folded: SeqNum(2), landing }),
         answer(StateReply::TooOld),
+        state(StateRequest::GetBases {
+            table: "t",
+            keys: &[1, 0, 0, 0, 1, 0, 0, 0, 7],
+            min_folded: SeqNum(2),
+            cursor: SeqNum(6),
+        }),
+        answer(StateReply::Bases(vec![
+            ShortBase::Absent,
+            ShortBase::Present(SeqNum(4), Some(b"v")),
+        ])),
         answer(StateReply::StoredBase(SeqNum(4), Stored::Large(ValueId(5)))),
         state(StateRequest::PutBinary {
             hash: [3; 32],

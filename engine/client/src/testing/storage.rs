@@ -373,6 +373,7 @@ impl Storage {
     fn answer_from_folded(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
         match request {
             StateRequest::GetBase { min_folded, .. }
+            | StateRequest::GetBases { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
             | StateRequest::ListRange { min_folded, .. }
             | StateRequest::ListResults { min_folded, .. }
@@ -403,6 +404,21 @@ impl Storage {
                 self.answer_with_value(lane, token, landing, value.as_deref(), |value| {
                     StateReply::Value(Some((seq, value)))
                 });
+            }
+            StateRequest::GetBases { table, keys, cursor, .. } => {
+                let keys = many::decode_keys(keys).unwrap_or_default().into_iter();
+                let bases = Vec::from_iter(
+                    keys.map(|key| self.log.borrow().base(ObjectKey { table, key })),
+                );
+                let folded_upto = SeqNum(self.log.borrow().safe_point.saturating_sub(1));
+                let short = bases.iter().map(|base| match base {
+                    None if folded_upto <= cursor => ShortBase::Absent,
+                    Some((seq, Some(payload::Stored::Inline(value)))) if *seq <= cursor => {
+                        ShortBase::Present(*seq, Some(&value[..]))
+                    }
+                    _ => ShortBase::Other,
+                });
+                self.answer(lane, token, StateReply::Bases(short.collect()));
             }
             StateRequest::ListRange { from, end, .. } => {
                 let exists = |(table, key): &Object| {

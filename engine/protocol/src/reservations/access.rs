@@ -45,13 +45,16 @@ impl Access {
 pub(super) struct Objects(BTreeMap<Tag, Access>);
 
 impl Objects {
-    /// Adds objects, or widens their access. New ones beyond the limit are left out.
-    pub(super) fn add_within_limit(&mut self, objects: impl IntoIterator<Item = (Tag, Access)>) {
+    /// Adds objects, or widens their access. New ones beyond `max` are left out.
+    pub(super) fn add_within(
+        &mut self,
+        max: usize,
+        objects: impl IntoIterator<Item = (Tag, Access)>,
+    ) {
         for (object, access) in objects {
             if let Some(known) = self.0.get_mut(&object) {
                 *known = known.with(access);
-            } else if self.0.len() < RESERVATION_OBJECTS_MAX || halfmoon_wire::broken!(ClaimTooLong)
-            {
+            } else if self.0.len() < max || halfmoon_wire::broken!(ClaimTooLong) {
                 self.0.insert(object, access);
             }
         }
@@ -90,7 +93,7 @@ impl Objects {
 impl FromIterator<(Tag, Access)> for Objects {
     fn from_iter<I: IntoIterator<Item = (Tag, Access)>>(objects: I) -> Self {
         let mut all = Self::default();
-        all.add_within_limit(objects);
+        all.add_within(RESERVATION_OBJECTS_MAX, objects);
         all
     }
 }

@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, Reader, Tag, Writer, tag};
 
-use super::{Access, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request};
+use super::{
+    Access, NARROW_OBJECTS_MAX, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request,
+};
 
 /// The most claims that an engine knows of. Beyond that, transactions go on without turns.
 pub const CLAIMS_MAX: usize = 1024;
@@ -68,7 +70,7 @@ pub(super) struct Claims {
     records: Vec<ClaimRecord>,
     /// The number of claims that this engine has made.
     made: u64,
-    /// Whether all engines can parse a claim that has objects which are only read.
+    /// Whether all engines can parse a long claim, and one that has objects which are only read.
     pub(super) can_name_reads: bool,
 }
 
@@ -99,7 +101,7 @@ impl Claim {
         for access in [Access::Change, Access::Read] {
             if access == Access::Change || !reader.rest().is_empty() {
                 for _ in 0..reader.count(RESERVATION_OBJECTS_MAX)? {
-                    objects.add_within_limit([(reader.tag()?, access)]);
+                    objects.add_within(RESERVATION_OBJECTS_MAX, [(reader.tag()?, access)]);
                 }
             }
         }
@@ -142,9 +144,14 @@ impl Claims {
         std::mem::take(&mut self.records)
     }
 
-    /// Takes an object whose claims have changed.
-    pub(super) fn next_changed(&mut self) -> Option<Tag> {
-        self.changed.pop_first()
+    /// The most objects of a request.
+    pub(super) const fn objects_max(&self) -> usize {
+        if self.can_name_reads { RESERVATION_OBJECTS_MAX } else { NARROW_OBJECTS_MAX }
+    }
+
+    /// Takes the objects whose claims have changed, if there are any.
+    pub(super) fn take_changed(&mut self) -> Option<BTreeSet<Tag>> {
+        (!self.changed.is_empty()).then(|| std::mem::take(&mut self.changed))
     }
 
     pub(super) fn next_end_ns(&self) -> Option<u64> {
@@ -153,6 +160,13 @@ impl Claims {
 
     fn of(&self, object: Tag) -> impl Iterator<Item = &(Claim, Stage)> {
         self.of_objects.get(&object).into_iter().flatten().filter_map(|turn| self.all.get(turn))
+    }
+
+    /// The claims of any of these objects, each once.
+    fn of_any(&self, objects: impl Iterator<Item = Tag>) -> impl Iterator<Item = &(Claim, Stage)> {
+        let mut turns = BTreeSet::<Tag>::new();
+        turns.extend(objects.filter_map(|object| self.of_objects.get(&object)).flatten());
+        turns.into_iter().filter_map(|turn| self.all.get(&turn))
     }
 
     /// The claims of an object that clash with an access.
@@ -182,7 +196,7 @@ impl Claims {
 
     /// Claims a turn for a transaction, unless one is to come. Returns false if there are too many claims.
     pub(super) fn claim_for(&mut self, request: &Request, now_ns: u64) -> bool {
-        let mut known = request.objects.tags().flat_map(|object| self.of(object));
+        let mut known = self.of_any(request.objects.tags());
         let is_to_come = known.any(|(claim, stage)| {
             (matches!(stage, Stage::Sent { .. }) || *stage == Stage::Waiting(self.me))
                 && self.serves(claim.turn, request)
@@ -272,17 +286,25 @@ impl Claims {
         })
     }
 
-    /// Begins the turns on an object that are next on all of their objects. Returns those of this engine,
+    /// Begins the turns on these objects that are next on all of their own. Returns those of this engine,
     /// with their objects.
-    pub(super) fn begin_next(&mut self, object: Tag, now_ns: u64) -> Vec<(Tag, Objects)> {
-        let next = Vec::from_iter(self.of(object).filter_map(|(claim, stage)| match stage {
-            Stage::Waiting(engine) if self.is_next(claim) || broken!(TurnsOverlap) => {
-                Some((claim.clone(), *engine))
-            }
-            Stage::Waiting(_) | Stage::Sent { .. } | Stage::Foreign { .. } | Stage::Own { .. } => {
-                None
-            }
-        }));
+    pub(super) fn begin_next(
+        &mut self,
+        objects: &BTreeSet<Tag>,
+        now_ns: u64,
+    ) -> Vec<(Tag, Objects)> {
+        let next =
+            Vec::from_iter(self.of_any(objects.iter().copied()).filter_map(|(claim, stage)| {
+                match stage {
+                    Stage::Waiting(engine) if self.is_next(claim) || broken!(TurnsOverlap) => {
+                        Some((claim.clone(), *engine))
+                    }
+                    Stage::Waiting(_)
+                    | Stage::Sent { .. }
+                    | Stage::Foreign { .. }
+                    | Stage::Own { .. } => None,
+                }
+            }));
 
         let mut own = Vec::new();
         for (Claim { turn, duration_ns, objects }, engine) in next {

@@ -8,7 +8,9 @@ use std::task::{Poll, Waker};
 
 use halfmoon_wire::Tag;
 
-use super::{Access, Arrival, ClaimRecord, RESERVATION_MIN_NS, Request, Reservation, Reservations};
+use super::{
+    Access, Arrival, ClaimRecord, Objects, RESERVATION_MIN_NS, Request, Reservation, Reservations,
+};
 use crate::Object;
 
 /// After this many runs that it has lost to other engines in spite of a reservation, a transaction asks for a
@@ -34,7 +36,7 @@ pub trait ReservationIo {
     /// Sleeps until the time `at_ns`.
     fn sleep_until(&self, at_ns: u64) -> impl Future<Output = ()>;
 
-    /// Whether all engines can parse a claim that has objects which are only read.
+    /// Whether all engines can parse a long claim, and one that has objects which are only read.
     fn can_claim_reads(&self) -> bool;
 
     /// Notes that a transaction begins to wait, mostly for this object. The wait ends when the guard is
@@ -149,8 +151,10 @@ impl<S: ReservationIo> FairReservation<S> {
         place.longest_ns = place.longest_ns.max(since_ns.saturating_sub(self.run.begun_ns));
         (self.place, self.is_unfinished) = (Some(place), !is_plain);
 
+        let (mut tags, max) = (Objects::default(), self.change(|all, _| all.claims.objects_max()));
+        tags.add_within(max, objects.clone().map(|(object, access)| (object.tag(), access)));
         let mut request = Request {
-            objects: objects.clone().map(|(object, access)| (object.tag(), access)).collect(),
+            objects: tags,
             duration_ns: RESERVATION_MIN_NS.saturating_add(place.longest_ns.saturating_mul(2)),
             needs_turn: false,
         };

@@ -64,7 +64,7 @@ pub(super) async fn commit<O: Ops>(
             return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         }
         let plan = writes::plan(attempt, frame).await?;
-        let must_reserve = plan.has_puts() && !frame.reads.is_empty() && !waits; // T9
+        let must_reserve = plan.has_puts() && frame.reads() > 0 && !waits; // T9
         if must_reserve
             && !halfmoon_wire::broken!(RivalsStore)
             && has_changed_in_turn(attempt, frame).await?
@@ -100,10 +100,11 @@ async fn conditions_of_writes<O: Ops>(
     run: Run,
 ) -> ProtocolResult<Option<Vec<Condition>>, O> {
     let mut conditions = Vec::new();
-    let unread = frame.uses.iter().filter(|(_, used)| used.read.is_none());
-    for (tag, _) in unread.filter(|_| !broken!(CommitOverwritesRead)) {
-        let Some(read) = attempt.last_read(*tag) else { continue };
-        let Some(object) = frame.writes.keys().find(|it| it.tag() == *tag) else { continue };
+    let unread = frame
+        .uses()
+        .filter(|(_, it)| it.seen.is_none() && it.written.is_some() && it.write.is_some());
+    for (object, used) in unread.filter(|_| !broken!(CommitOverwritesRead)) {
+        let Some(read) = attempt.last_read(used.tag) else { continue };
         match attempt.condition_of_write(object, read).await? {
             Some(condition) => conditions.push(condition),
             None if frame.predecessors().is_some() => return Ok(None), // J7
@@ -136,14 +137,14 @@ fn leaves_no_record<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, run: 
         || broken!(RetryWithoutRecord)
         || broken!(FollowerAnswersEarly) && frame.predecessors().is_some();
     let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncoveredReadOnly);
-    frame.writes.is_empty() && is_first && !follows_log_free_write
+    !frame.has_writes() && is_first && !follows_log_free_write
 }
 
 /// Whether the commit has conditions, by the rules T6 and J3.
 fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
     let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncheckedReadOnly);
     let follows_commits = frame.predecessors().is_some() && !broken!(FollowingReaderUnchecked);
-    !frame.writes.is_empty() || follows_log_free_write || follows_commits
+    frame.has_writes() || follows_log_free_write || follows_commits
 }
 
 /// Whether other transactions have reserved an object, or have a pending write of it (J8).
@@ -160,8 +161,8 @@ fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
 
 /// Whether others want an object that the run has read and changed. They will hardly leave it as it is.
 fn has_rivals<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
-    let mut changed = frame.writes.keys().filter(|object| frame.reads.contains(object));
-    changed.any(|object| is_wanted(attempt, (object, Access::Change)))
+    let mut changed = frame.uses().filter(|(_, used)| used.is_read && used.write.is_some());
+    changed.any(|(object, _)| is_wanted(attempt, (object, Access::Change)))
 }
 
 /// Reserves the objects. Returns whether something that the body has read has changed by then.
@@ -203,7 +204,7 @@ async fn append<O: Ops>(
     writes: Writes,
     of_writes: Vec<Condition>,
 ) -> ProtocolResult<Logged, O> {
-    let needs_record = !frame.writes.is_empty() || !run.is_first || attempt.point.counter > 0;
+    let needs_record = frame.has_writes() || !run.is_first || attempt.point.counter > 0;
     assert_rule!(needs_record, "T2: a first run that only reads leaves no record");
     let is_latest =
         run.transaction == attempt.transactions.wrapping_sub(1) || run.stretch().is_some();

@@ -1,20 +1,25 @@
 //! What the body of a transaction reads and writes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use halfmoon_wire::limits::TXN_WRITES_MAX_BYTES;
 use halfmoon_wire::patch::{Changes, Patch};
-use halfmoon_wire::{SeqNum, Tag, ValueId};
+use halfmoon_wire::tally::{Counted, WriteTally};
+use halfmoon_wire::{SeqNum, Tag, ValueId, wait};
 
 use super::Open;
+use super::objects::{Objects, Use};
 use crate::following::{Predecessors, Version};
 use crate::ops::Value;
 use crate::payload::Stored;
 use crate::reservations::Access;
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TXN_HELD_MAX_BYTES,
-    TXN_RANGES_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
+    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, SHORT_MAX_BYTES, Stop,
+    TXN_HELD_MAX_BYTES, TXN_RANGES_MAX_BYTES, TXN_READS_MAX, TableSpec, halfmoon_read, ids, narrow,
 };
+
+/// About the memory that an object takes until its transaction is over, besides its names and its value.
+const OBJECT_BYTES: usize = 512;
 
 /// The reads and writes of an open transaction, so far. A caller passes them to its callee, and gets them
 /// back.
@@ -27,20 +32,22 @@ pub struct Frame<V> {
     pub(crate) earliest_now_ns: u64,
     /// Whether it was told that time, because the log has only earlier ones.
     pub(crate) is_ahead_of_log: bool,
-    /// The objects that were read from the log, including those that do not exist.
-    pub(crate) reads: BTreeSet<Object>,
-    /// The buffered writes. `None`: the object is deleted.
-    pub(crate) writes: BTreeMap<Object, Option<Buffered<V>>>,
-    /// What the function itself has done with each object, for its read set.
-    pub(super) uses: BTreeMap<Tag, Use>,
+    objects: Objects<V>,
+    sums: Sums,
 }
 
-/// How a function has used an object in a body. Each field says whether the object existed then.
-#[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Use {
-    /// Set if it has read the object before any write of it.
-    pub(super) read: Option<bool>,
-    pub(super) written: Option<bool>,
+/// What the objects of a frame come to.
+#[derive(Clone, Default, Debug)]
+struct Sums {
+    /// The objects that were read from the log, including those that do not exist.
+    reads: usize,
+    /// The buffered writes, with those of marks.
+    writes: usize,
+    tally: WriteTally,
+    /// The bytes in memory: of whole values, of ranges, and of all else.
+    held_bytes: usize,
+    range_bytes: usize,
+    other_bytes: usize,
 }
 
 /// What a body reads.
@@ -93,10 +100,65 @@ impl<V: Value> Buffered<V> {
     }
 }
 
+impl<V> Frame<V> {
+    /// A frame for a callee, which shares the objects of this one.
+    pub(crate) fn for_callee(&self) -> Self {
+        Self {
+            sight: self.sight.clone(),
+            objects: self.objects.for_callee(),
+            sums: self.sums.clone(),
+            ..*self
+        }
+    }
+
+    /// The number of objects that were read from the log.
+    pub(crate) const fn reads(&self) -> usize {
+        self.sums.reads
+    }
+
+    pub(crate) const fn has_writes(&self) -> bool {
+        self.sums.writes > 0
+    }
+
+    pub(crate) fn has_read(&self, object: &Object) -> bool {
+        self.objects.get(object).is_some_and(|used| used.is_read)
+    }
+
+    /// The buffered write of an object. `Some(None)`: the object is deleted.
+    pub(crate) fn write_of(&self, object: &Object) -> Option<Option<&Buffered<V>>> {
+        self.objects.get(object)?.write.as_ref().map(Option::as_ref)
+    }
+
+    /// The objects of the instance that has begun the transaction, in no order.
+    pub(super) fn uses(&self) -> impl Iterator<Item = (&Object, &Use<V>)> + Clone {
+        self.objects.own()
+    }
+
+    pub(super) fn writes_in_order(&self) -> Vec<(&Object, Option<&Buffered<V>>)> {
+        let all =
+            self.uses().filter_map(|(object, used)| Some((object, used.write.as_ref()?.as_ref())));
+        let mut all = Vec::from_iter(all);
+        all.sort_unstable_by_key(|(object, _)| *object);
+        all
+    }
+}
+
 impl<V: Value> Frame<V> {
     pub(super) fn new(cursor: SeqNum, sight: Sight, earliest_now_ns: u64) -> Self {
-        let (reads, writes, uses) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
-        Self { cursor, sight, earliest_now_ns, is_ahead_of_log: false, reads, writes, uses }
+        let (objects, sums) = Default::default();
+        Self { cursor, sight, earliest_now_ns, is_ahead_of_log: false, objects, sums }
+    }
+
+    /// Goes on with what a callee has read and written.
+    pub(crate) fn take_from(&mut self, callee: Self) {
+        let mut objects = std::mem::take(&mut self.objects);
+        objects.take_from(callee.objects);
+        *self = Self { objects, ..callee };
+    }
+
+    pub(crate) fn forget_writes(&mut self) {
+        self.objects.forget_writes();
+        (self.sums.writes, self.sums.held_bytes, self.sums.range_bytes) = (0, 0, 0);
     }
 
     /// The position at which the body reads an object without a pending write.
@@ -123,53 +185,86 @@ impl<V: Value> Frame<V> {
             Some((commit, _)) => Version::Pending(Rc::clone(commit)),
             None => Version::At(self.cursor),
         };
-        self.reads.iter().map(|object| (object.tag(), version(object))).collect()
+        let reads = self.uses().filter(|(_, used)| used.is_read);
+        reads.map(|(object, used)| (used.tag, version(object))).collect()
+    }
+
+    fn change<T>(
+        &mut self,
+        object: &Object,
+        change: impl FnOnce(&mut Use<V>, &mut Sums) -> T,
+    ) -> T {
+        self.objects.change(object, |used, is_new| {
+            // The answers of the root, or the commit, have the names again.
+            self.sums.other_bytes +=
+                usize::from(is_new) * (OBJECT_BYTES + 2 * (object.table.len() + object.key.len()));
+            change(used, &mut self.sums)
+        })
+    }
+
+    /// Replaces the buffered write of an object.
+    fn change_write(
+        &mut self,
+        object: &Object,
+        change: impl FnOnce(&mut Option<Option<Buffered<V>>>),
+    ) {
+        let sizes = |used: &Use<V>| {
+            let value = used.write.as_ref().and_then(Option::as_ref);
+            let ranges = value.map_or(0, |it| it.changes.len_bytes());
+            (usize::from(used.write.is_some()), value.map_or(0, Buffered::held_bytes), ranges)
+        };
+        self.change(object, |used, sums| {
+            let before = sizes(used);
+            change(&mut used.write);
+            let (writes, held_bytes, range_bytes) = sizes(used);
+            sums.writes = sums.writes + writes - before.0;
+            sums.held_bytes = sums.held_bytes + held_bytes - before.1;
+            sums.range_bytes = sums.range_bytes + range_bytes - before.2;
+        });
+    }
+
+    fn set_write(&mut self, object: &Object, whole: Option<Whole<V>>) {
+        self.change_write(object, |write| *write = Some(whole.map(Buffered::of)));
     }
 
     /// Notes that the function has got the value of an object.
-    pub(crate) fn note_seen(&mut self, object: Tag, exists: bool) {
-        let used = self.uses.entry(object).or_default();
-        used.read = used.read.or(used.written.is_none().then_some(exists));
+    pub(crate) fn note_seen(&mut self, object: &Object, exists: bool) {
+        self.change(object, |used, _| {
+            used.seen = used.seen.or(used.written.is_none().then_some(exists))
+        });
     }
 
     /// All objects that were written or read, with what a reservation of them needs.
     pub(super) fn objects(&self) -> impl Iterator<Item = (&Object, Access)> + Clone {
-        let only_read = self.reads.iter().filter(|object| !self.writes.contains_key(object));
-        let written = self.writes.keys().map(|object| (object, Access::Change));
-        written.chain(only_read.map(|object| (object, Access::Read)))
+        let written = self.uses().filter(|(_, used)| used.write.is_some());
+        let only_read = self.uses().filter(|(_, used)| used.is_read && used.write.is_none());
+        let written = written.map(|(object, _)| (object, Access::Change));
+        written.chain(only_read.map(|(object, _)| (object, Access::Read)))
     }
 
-    fn sum(&self, bytes: impl Fn(&Buffered<V>) -> usize) -> usize {
-        self.writes.values().flatten().map(bytes).sum()
+    /// The bytes that the frame takes in memory.
+    pub(crate) const fn len_bytes(&self) -> usize {
+        self.sums.held_bytes + self.sums.range_bytes + self.sums.other_bytes
     }
 
-    /// The bytes of the values and ranges that are in memory.
-    pub(crate) fn len_bytes(&self) -> usize {
-        self.sum(|it| it.held_bytes() + it.changes.len_bytes())
-    }
-
-    pub(super) fn is_within_limit(&self) -> bool {
-        self.sum(Buffered::held_bytes) <= TXN_HELD_MAX_BYTES + TXN_WRITES_MAX * INLINE_MAX_BYTES
+    pub(super) const fn is_within_limit(&self) -> bool {
+        self.sums.held_bytes
+            <= TXN_HELD_MAX_BYTES + TXN_WRITES_MAX_BYTES / SHORT_MAX_BYTES * INLINE_MAX_BYTES
     }
 
     /// Whether a value of this object may take this much memory (T8).
     fn may_hold(&self, object: &Object, len: usize) -> bool {
-        let replaced = || self.writes.get(object).into_iter().flatten().map(Buffered::held_bytes);
-        len <= INLINE_MAX_BYTES
-            || self.sum(Buffered::held_bytes) - replaced().sum::<usize>() + len
-                <= TXN_HELD_MAX_BYTES
-    }
-
-    fn check_room(&self, object: &Object) -> Result<(), Refused> {
-        let is_full = self.writes.len() == TXN_WRITES_MAX && !self.writes.contains_key(object);
-        if is_full { Err(Refused::TransactionTooLarge) } else { Ok(()) }
+        let replaced = || self.write_of(object).flatten().map_or(0, Buffered::held_bytes);
+        len <= INLINE_MAX_BYTES || self.sums.held_bytes - replaced() + len <= TXN_HELD_MAX_BYTES
     }
 
     /// The object with the most bytes of ranges, if all together have too many (T8).
     fn must_store(&self) -> Option<&Object> {
-        let bytes = |written: &Buffered<V>| written.changes.len_bytes();
-        let all = (self.sum(bytes) > TXN_RANGES_MAX_BYTES).then_some(&self.writes)?;
-        all.iter().max_by_key(|(_, written)| written.as_ref().map(bytes)).map(|(object, _)| object)
+        let bytes = |used: &Use<V>| {
+            used.write.iter().flatten().map(|it| it.changes.len_bytes()).sum::<usize>()
+        };
+        let all = (self.sums.range_bytes > TXN_RANGES_MAX_BYTES).then(|| self.objects.all())?;
+        all.max_by_key(|(object, used)| (bytes(used), *object)).map(|(object, _)| object)
     }
 }
 
@@ -181,9 +276,10 @@ fn frame<V>(transaction: &mut Option<Open<V>>) -> Result<&mut Frame<V>, Refused>
 /// position.
 pub(crate) async fn read<O: Ops>(
     attempt: &mut Attempt<O>,
-    object: Object,
+    object: &Object,
 ) -> ProtocolResult<Option<O::Value>, O> {
-    let Some(written) = frame(&mut attempt.transaction)?.writes.get(&object).cloned() else {
+    let Some(written) = frame(&mut attempt.transaction)?.write_of(object).map(Option::<&_>::cloned)
+    else {
         let value = read_unwritten(attempt, object.clone()).await?;
         if !(broken!(UncheckedAbsence) && value.is_none()) {
             note_read(attempt, object)?;
@@ -196,8 +292,8 @@ pub(crate) async fn read<O: Ops>(
         Whole::Held(value) if changes.patches().is_empty() => return Ok(Some(value)),
         Whole::Held(value) => Some(value),
         Whole::Stored { .. } if broken!(StoredWriteUnseen) => None,
-        Whole::Stored { id, .. } => Some(attempt.load(&object, &Stored::Large(id)).await?),
-        Whole::Read => Box::pin(read_unwritten(attempt, object)).await?,
+        Whole::Stored { id, .. } => Some(attempt.load(object, &Stored::Large(id)).await?),
+        Whole::Read => Box::pin(read_unwritten(attempt, object.clone())).await?,
     };
     Ok(whole.map(|whole| whole.patched(changes.patches())))
 }
@@ -228,72 +324,103 @@ async fn read_unwritten<O: Ops>(
 }
 
 /// If a transaction is under way, makes its commit depend on this object.
-pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: Object) -> Result<(), Refused> {
+pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: &Object) -> Result<(), Refused> {
+    let (max, refused) = match attempt.is_wide() {
+        true => (TXN_READS_MAX, Refused::TooManyReads),
+        false => (narrow::READS_MAX, Refused::TransactionTooLarge),
+    };
     let Some(Open { frame, .. }) = &mut attempt.transaction else { return Ok(()) };
-    if frame.reads.len() == TXN_READS_MAX && !frame.reads.contains(&object) {
-        return Err(Refused::TransactionTooLarge);
+    if frame.reads() == max && !frame.has_read(object) {
+        return Err(refused);
     }
-    frame.reads.insert(object);
+    frame.change(object, |used, sums| {
+        sums.reads += usize::from(!std::mem::replace(&mut used.is_read, true))
+    });
     Ok(())
 }
 
-/// Notes that the function has written an object in the open transaction.
-pub(crate) fn note_written<O: Ops>(attempt: &mut Attempt<O>, object: Tag, exists: bool) {
-    if let Some(Open { frame, .. }) = &mut attempt.transaction {
-        frame.uses.entry(object).or_default().written = Some(exists);
+/// Prepares for the write of a value with this length, unless a limit forbids that. Writes the mark of a
+/// watched object (V1 in [`crate::watch`]). `exists` says whether the object exists afterwards.
+pub(crate) fn admit_write<O: Ops>(
+    attempt: &mut Attempt<O>,
+    (table, object): (&TableSpec, &Object),
+    value_bytes: usize,
+    exists: bool,
+) -> Result<(), Refused> {
+    let is_wide = attempt.is_wide();
+    let frame = frame(&mut attempt.transaction)?;
+    let before = frame.objects.get(object).and_then(|used| used.counted);
+    if !is_wide
+        && before.is_none()
+        && frame.sums.writes + 1 + usize::from(table.watched) > narrow::WRITES_MAX
+    {
+        return Err(Refused::TransactionTooLarge);
     }
+
+    let write = Counted {
+        table: &table.name,
+        is_watched: table.watched,
+        key_bytes: object.key.len(),
+        value_bytes,
+    };
+    let counted = frame.sums.tally.add(write, before)?;
+    frame.change(object, |used, _| (used.counted, used.written) = (Some(counted), Some(exists)));
+    if table.watched {
+        frame.set_write(&wait::mark(object), Some(Whole::Held(attempt.ops.inline(&[]))));
+    }
+    Ok(())
 }
 
-/// Buffers a write.
+/// Buffers a write that is [admitted](admit_write).
 pub(crate) async fn write<O: Ops>(
     attempt: &mut Attempt<O>,
-    object: Object,
+    object: &Object,
     value: Option<O::Value>,
 ) -> ProtocolResult<(), O> {
     let Some(Open { frame: before, .. }) = &attempt.transaction else {
         return Err(Refused::NoTransaction.into());
     };
-    before.check_room(&object)?;
     if let Some(large) = value.as_ref().filter(|it| it.len_bytes() > attempt.ops.inline_max_bytes())
-        && let Some(patch) = Box::pin(attempt.difference(before, &object, large)).await?
+        && let Some(patch) = Box::pin(attempt.difference(before, object, large)).await?
     {
-        frame(&mut attempt.transaction)?.writes.remove(&object);
+        frame(&mut attempt.transaction)?.change_write(object, |write| *write = None);
         return Box::pin(change(attempt, object, patch)).await;
     }
 
     let whole = match value {
-        Some(value) if before.may_hold(&object, value.len_bytes()) => Some(Whole::Held(value)),
-        Some(value) => Some(store(attempt, &object, &value).await?),
+        Some(value) if before.may_hold(object, value.len_bytes()) => Some(Whole::Held(value)),
+        Some(value) => Some(Box::pin(store(attempt, object, &value)).await?),
         None => None,
     };
-    frame(&mut attempt.transaction)?.writes.insert(object, whole.map(Buffered::of));
+    frame(&mut attempt.transaction)?.set_write(object, whole);
     Ok(())
 }
 
-/// Buffers a change of a large value, which the transaction has read or written.
+/// Buffers an [admitted](admit_write) change of a large value, which the transaction has read or written.
 pub(crate) async fn change<O: Ops>(
     attempt: &mut Attempt<O>,
-    object: Object,
+    object: &Object,
     patch: Patch,
 ) -> ProtocolResult<(), O> {
     let open = frame(&mut attempt.transaction)?;
-    open.check_room(&object)?;
-    let written = open.writes.entry(object).or_default();
-    let written = written.get_or_insert_with(|| Buffered::of(Whole::Read));
-    if let (Whole::Held(value), []) = (&mut written.whole, written.changes.patches()) {
-        // From now on, a read of the value copies nothing.
-        *value = value.clone().patched(&[]);
-    }
-    written.changes.push(patch);
+    open.change_write(object, |write| {
+        let written =
+            write.get_or_insert_default().get_or_insert_with(|| Buffered::of(Whole::Read));
+        if let (Whole::Held(value), []) = (&mut written.whole, written.changes.patches()) {
+            // From now on, a read of the value copies nothing.
+            *value = value.clone().patched(&[]);
+        }
+        written.changes.push(patch);
+    });
 
     // The history of a checkpoint may have no more than the length of the value.
     let Some(object) = open.must_store().cloned().filter(|_| !attempt.is_before_checkpoint())
     else {
         return Ok(());
     };
-    if let Some(value) = Box::pin(read(attempt, object.clone())).await? {
+    if let Some(value) = Box::pin(read(attempt, &object)).await? {
         let whole = Box::pin(store(attempt, &object, &value)).await?;
-        frame(&mut attempt.transaction)?.writes.insert(object, Some(Buffered::of(whole)));
+        frame(&mut attempt.transaction)?.set_write(&object, Some(whole));
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use crate::ops::Value;
 use crate::patches::Change;
 use crate::payload::Stored;
 use crate::step_log::put;
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop, budget, halfmoon_read, ids};
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop, budget, halfmoon_read, ids, narrow};
 
 /// What a commit does for each of its writes, in their order. Nothing is stored for it yet.
 pub(super) struct Plan<'a, V>(Vec<(&'a Object, Planned<'a, V>)>);
@@ -29,6 +29,14 @@ impl<V> Planned<'_, V> {
             Self::Ready(None) | Self::Change(_) | Self::Put(_) | Self::Build(_) => 0,
         }
     }
+
+    const fn naming_bytes(&self) -> usize {
+        if let Self::Ready(None | Some(Stored::Inline(_))) = self {
+            0
+        } else {
+            budget::NAMING_BYTES
+        }
+    }
 }
 
 pub(super) async fn plan<'a, O: Ops>(
@@ -36,9 +44,10 @@ pub(super) async fn plan<'a, O: Ops>(
     frame: &'a Frame<O::Value>,
 ) -> ProtocolResult<Plan<'a, O::Value>, O> {
     let mut inline_max = attempt.ops.inline_max_bytes();
+    let writes = frame.writes_in_order();
     loop {
-        let mut all = Vec::with_capacity(frame.writes.len());
-        for (object, written) in &frame.writes {
+        let mut all = Vec::with_capacity(writes.len());
+        for &(object, written) in &writes {
             let Some(written) = written else {
                 all.push((object, Planned::Ready(None)));
                 continue;
@@ -55,7 +64,13 @@ pub(super) async fn plan<'a, O: Ops>(
         }
 
         let lengths = all.iter().map(|(object, planned)| (*object, planned.bytes_in_record()));
-        match budget::inline_max(inline_max, lengths) {
+        let named =
+            all.iter().map(|(object, it)| (*object, it.bytes_in_record() + it.naming_bytes()));
+        let fitting = match all.len() > narrow::TAGS_MAX {
+            true => budget::inline_max_if_packed(inline_max, named),
+            false => budget::inline_max(inline_max, lengths),
+        };
+        match fitting {
             less if less < inline_max => inline_max = less,
             _ => return Ok(Plan(all)),
         }

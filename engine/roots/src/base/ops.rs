@@ -5,6 +5,7 @@ mod cached;
 mod error;
 mod external;
 mod kept;
+mod many;
 mod posted;
 mod reservation;
 mod room;
@@ -216,6 +217,11 @@ impl EngineOps {
         let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Read));
         let record = Box::pin(self.base.log.record(seq, self.deadline_ns())).await?;
         Ok(stream_record(record.view(), tag))
+    }
+
+    async fn last_position(&self, tag: Tag, max: SeqNum) -> Result<Option<SeqNum>, OpsError> {
+        let _under_way = self.begin_operation();
+        Ok(self.base.log.read_prev(tag, max).await?)
     }
 
     fn load_from_memory(&self, seq: SeqNum, tag: Tag) -> Option<StreamRecord> {
@@ -467,12 +473,8 @@ impl Ops for EngineOps {
 
     async fn last(&self, tag: Tag, max: SeqNum) -> Result<Option<StreamRecord>, OpsError> {
         loop {
-            let last = {
-                let _under_way = self.begin_operation();
-                self.base.log.read_prev(tag, max).await?
-            };
-            let Some(seq) = last else { return Ok(None) };
-            match self.cached_record(seq, tag).await {
+            let Some(seq) = self.last_position(tag, max).await? else { return Ok(None) };
+            match self.cached_record(seq, tag, tag).await {
                 Ok(found) => return Ok(Some(found)),
                 // The record was trimmed a moment ago, and the index does not show it any more. So the loop
                 // looks the tag up again.
@@ -480,6 +482,32 @@ impl Ops for EngineOps {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    async fn look_at_last<T>(
+        &self,
+        tag: Tag,
+        max: SeqNum,
+        look: impl Fn(&[u8]) -> T,
+    ) -> Result<Option<(SeqNum, T)>, OpsError> {
+        loop {
+            let Some(seq) = self.last_position(tag, max).await? else { return Ok(None) };
+            if let Some(found) = self.base.log.with_cached(seq, |record| look(record.payload())) {
+                return Ok(Some((seq, found)));
+            }
+            // As in `last`, the index no longer shows a record that is trimmed.
+            if let Some(record) = unless_trimmed(Box::pin(self.cached_payload(seq, tag)).await)? {
+                return Ok(Some((seq, look(&record.payload))));
+            }
+        }
+    }
+
+    async fn short_values(
+        &self,
+        objects: &[&Object],
+        cursor: SeqNum,
+    ) -> Result<Vec<Option<Option<Value>>>, OpsError> {
+        self.find_many(objects, cursor).await
     }
 
     fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {

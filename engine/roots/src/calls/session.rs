@@ -809,7 +809,10 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::CallsOutstanding => Refusal::NotAllowed,
         Refused::Conflict => Refusal::Conflict,
         Refused::NotTransactional => Refusal::NotTransactional,
-        Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
+        Refused::TooManyReads
+        | Refused::TooManyWrites
+        | Refused::WritesTooLong
+        | Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
         Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {
             Refusal::TooLong
         }

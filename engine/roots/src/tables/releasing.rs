@@ -15,7 +15,7 @@ use halfmoon_registry::Function;
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Consent, LeftBehind, Record, Registry, names, variables};
-use halfmoon_wire::limits::CONDITIONS_MAX;
+use halfmoon_wire::limits::narrow::CONDITIONS_MAX;
 use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 use tokio::sync::oneshot;

@@ -2,7 +2,7 @@
 
 use halfmoon::{App, Ctx, Function, Queue, Result, Table};
 use halfmoon_roots::command::Invoke;
-use halfmoon_wire::limits::{INLINE_MAX_BYTES, KEY_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX};
+use halfmoon_wire::limits::{INLINE_MAX_BYTES, KEY_MAX_BYTES, SHORT_MAX_BYTES, narrow};
 use halfmoon_wire::payload::Body;
 use halfmoon_wire::{Incarnation, NodeId};
 
@@ -66,7 +66,7 @@ fn a_document_needs_no_flush_of_its_own() {
 
 #[test]
 fn the_most_writes_with_the_longest_keys_and_input_fit_at_any_size() {
-    let keys = || (0..).take(TXN_WRITES_MAX).map(|key: u8| [key; KEY_MAX_BYTES]);
+    let keys = || (0..).take(narrow::WRITES_MAX).map(|key: u8| [key; KEY_MAX_BYTES]);
     for len in [SHORT_MAX_BYTES, 2550, 2600, INLINE_MAX_BYTES] {
         let are_written = move |ctx: &mut Ctx, byte: u8| {
             for key in keys() {

@@ -65,6 +65,7 @@ mod trimmed;
 mod trimmed_roots;
 mod undos;
 mod webhooks;
+mod wide;
 mod workers;
 
 use std::cell::{Cell, RefCell};

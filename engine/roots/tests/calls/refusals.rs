@@ -15,9 +15,10 @@ use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::Refused;
 use halfmoon_wire::limits::{
-    DEPTH_MAX, JOURNALS_MAX_BYTES, PIECE_BYTES, TXN_READS_MAX, TXN_WRITES_MAX,
+    DEPTH_MAX, JOURNALS_MAX_BYTES, PIECE_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, TXN_WRITES_MAX_BYTES,
 };
 use halfmoon_wire::payload::DELETION;
+use halfmoon_wire::tally;
 use halfmoon_wire::wait::child;
 use tokio::sync::oneshot;
 
@@ -67,7 +68,10 @@ fn refused_by_protocols() -> impl IntoIterator<Item = (Refused, Coverage)> {
         NotTransactional => InOtherWords("update_plain"),
         ParallelInTransaction => Case("parallel_in_transaction"),
         NoTransaction => Exception("no SDK ends a transaction that it has not begun"),
-        TransactionTooLarge => Case("writes_too_many"),
+        TooManyReads => Case("reads_too_many"),
+        TooManyWrites => Case("writes_too_many"),
+        WritesTooLong => Case("writes_too_long"),
+        TransactionTooLarge => Exception("the engine for tests has no calls of earlier releases"),
         LoggedTable => Exception(NAMESPACE),
         NameTooLong => Exception("an SDK refuses such a name before it sends it"),
         ValueTooLong => InOtherWords("read_many_too_long"),
@@ -109,6 +113,8 @@ const IN_TRANSACTION: &str = "NotAllowed: this operation is not allowed inside a
 const IN_OWN: &str = "parked: this operation is not allowed inside a transaction";
 const NOT_TRANSACTIONAL: &str = "NotTransactional: table \"plain\" is not transactional";
 const TOO_LARGE: &str = "TransactionTooLarge: a transaction may read";
+const TOO_MANY: &str = "TransactionTooLarge: a transaction may write";
+const TOO_MUCH: &str = "TransactionTooLarge: the writes of a transaction may take";
 const OUTSTANDING: &str = "NotAllowed: calls are outstanding";
 const CANCELLED: &str = "Cancelled: ";
 const TOO_LONG_TO_WAIT: &str = "TooLong: the call cannot wait";
@@ -163,9 +169,11 @@ const TRANSACTIONS: &[Program] = &[
     ("reads_with_callee", PLAIN, read_too_many_with_callee, TOO_LARGE),
     ("reads_not_counted", PLAIN, read_again_and_own_writes, PASSES),
     ("writes_most", PLAIN, |ctx| writes(ctx, TXN_WRITES_MAX, 0), PASSES),
-    ("writes_too_many", PLAIN, |ctx| writes(ctx, TXN_WRITES_MAX + 1, 0), TOO_LARGE),
-    ("watched_most", PLAIN, |ctx| writes(ctx, 2, TXN_WRITES_MAX / 2 - 1), PASSES),
-    ("watched_too_many", PLAIN, |ctx| writes(ctx, 1, TXN_WRITES_MAX / 2), TOO_LARGE),
+    ("writes_too_many", PLAIN, |ctx| writes(ctx, TXN_WRITES_MAX + 1, 0), TOO_MANY),
+    ("watched_most", PLAIN, |ctx| writes(ctx, 0, TXN_WRITES_MAX), PASSES),
+    ("watched_too_many", PLAIN, |ctx| writes(ctx, 1, TXN_WRITES_MAX), TOO_MANY),
+    ("writes_longest", PLAIN, |ctx| long_writes(ctx, 0), PASSES),
+    ("writes_too_long", PLAIN, |ctx| long_writes(ctx, 1), TOO_MUCH),
     ("range_at_end", PLAIN, |ctx| range(ctx, "accounts", 1), PASSES),
     (
         "range_beyond_end",
@@ -620,6 +628,18 @@ fn writes(ctx: &mut Ctx, unwatched: usize, watched: usize) -> Result<()> {
             keys(count).iter().try_for_each(|key| txn.write(table, key, "v"))?;
         }
         Ok(())
+    })
+}
+
+/// Writes `excess` bytes more than a transaction may.
+fn long_writes(ctx: &mut Ctx, excess: usize) -> Result<()> {
+    const EACH: usize = 2000;
+    let (all, besides) = (TXN_WRITES_MAX_BYTES - tally::TABLE_BYTES, tally::WRITE_BYTES + 8);
+    ctx.transaction(|txn| {
+        (0..all / EACH).try_for_each(|key| {
+            txn.write("accounts", key.to_le_bytes(), [0; EACH].split_at(besides).1)
+        })?;
+        txn.write("accounts", "the last", vec![0; all % EACH - besides + excess])
     })
 }
 

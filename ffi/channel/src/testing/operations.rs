@@ -369,6 +369,9 @@ impl FakeEngine {
         value: Option<Vec<u8>>,
     ) -> OwnedOutcome {
         if let Some(open) = &mut attempt.transaction {
+            if let Err(reason) = self.count_write(open, &object, value.as_deref()) {
+                return reason.into();
+            }
             open.writes.insert(object, value);
         } else if let Some(outcome) = self.after_change(attempt, &object) {
             return outcome;

@@ -6,15 +6,15 @@
 use halfmoon_wire::Refused;
 use halfmoon_wire::limits::{
     CALLS_MAX, DEPTH_MAX, INPUT_MAX_BYTES, JOURNALS_MAX_BYTES, KEY_MAX_BYTES, TXN_READS_MAX,
-    TXN_WRITES_MAX,
 };
 use halfmoon_wire::payload::DELETION;
+use halfmoon_wire::tally::Counted;
 use halfmoon_wire::wait::{Request, Until, child};
 
 use super::declarations::Table;
 use super::operations::OwnedOperation;
 use super::queues::LineId;
-use super::{Attempt, FakeEngine, OwnedOutcome};
+use super::{Attempt, FakeEngine, Object, OwnedOutcome, Transaction};
 use crate::limits::TEXT_MAX_BYTES;
 use crate::message::Refusal;
 use crate::{many, queues};
@@ -57,7 +57,10 @@ impl From<Refused> for Reason {
             | Refused::CallsOutstanding => Refusal::NotAllowed,
             Refused::Conflict => Refusal::Conflict,
             Refused::NotTransactional => Refusal::NotTransactional,
-            Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
+            Refused::TooManyReads
+            | Refused::TooManyWrites
+            | Refused::WritesTooLong
+            | Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
             Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {
                 Refusal::TooLong
             }
@@ -111,7 +114,7 @@ impl Attempt<'_> {
         let Some(open) = &mut self.transaction else { return Ok(()) };
         let object = (table.to_owned(), key.to_vec());
         if !open.writes.contains_key(&object) && !open.reads.contains(&object) {
-            refuse_if(open.reads.len() == TXN_READS_MAX, Refused::TransactionTooLarge)?;
+            refuse_if(open.reads.len() == TXN_READS_MAX, Refused::TooManyReads)?;
             open.reads.insert(object);
         }
         Ok(())
@@ -134,8 +137,8 @@ impl FakeEngine {
                 let keys = many::decode_keys(keys).map_err(Reason::not_allowed)?;
                 keys.into_iter().try_for_each(|key| attempt.note_read(table, key))
             }
-            OwnedOperation::Write { table, key, value } => {
-                self.check_write(attempt, table, key, value.as_deref())
+            OwnedOperation::Write { table, value, .. } => {
+                self.check_write(attempt, table, value.as_deref())
             }
             OwnedOperation::WriteAt { table, key, .. } => self.check_range(attempt, table, key),
             OwnedOperation::Scan { table, after, .. } => {
@@ -220,27 +223,34 @@ impl FakeEngine {
         Ok(declared)
     }
 
-    fn check_write(
-        &self,
-        attempt: &Attempt<'_>,
-        table: &str,
-        key: &[u8],
-        value: Option<&[u8]>,
-    ) -> Checked {
+    fn check_write(&self, attempt: &Attempt<'_>, table: &str, value: Option<&[u8]>) -> Checked {
         let declared = self.usable_table(attempt, table)?;
         refuse_if(attempt.is_read_only, Refused::ReadOnly)?;
-        refuse_if(declared.is_exported && value == Some(DELETION), Refused::ReservedValue)?;
+        refuse_if(declared.is_exported && value == Some(DELETION), Refused::ReservedValue)
+    }
 
-        let Some(open) = &attempt.transaction else { return Ok(()) };
-        // A cluster writes a mark with each object of a watched table.
-        let objects = |table: &str| 1 + usize::from(self.declared.is_watched(table) == Some(true));
-        let written: usize = open.writes.keys().map(|(table, _)| objects(table)).sum();
-        let is_new = !open.writes.contains_key(&(table.to_owned(), key.to_vec()));
-        refuse_if(is_new && written + objects(table) > TXN_WRITES_MAX, Refused::TransactionTooLarge)
+    /// Counts a write in a transaction towards its limits.
+    pub(super) fn count_write(
+        &self,
+        open: &mut Transaction,
+        object: &Object,
+        value: Option<&[u8]>,
+    ) -> Checked {
+        let (table, key) = object;
+        let of_deletion = if self.declared_table(table)?.is_exported { DELETION.len() } else { 0 };
+        let write = Counted {
+            table,
+            is_watched: self.declared.is_watched(table) == Some(true),
+            key_bytes: key.len(),
+            value_bytes: value.map_or(of_deletion, <[u8]>::len),
+        };
+        let counted = open.tally.add(write, open.counted.get(object).copied())?;
+        open.counted.insert(object.clone(), counted);
+        Ok(())
     }
 
     fn check_range(&self, attempt: &mut Attempt<'_>, table: &str, key: &[u8]) -> Checked {
-        self.check_write(attempt, table, key, None)?;
+        self.check_write(attempt, table, None)?;
         refuse_if(attempt.transaction.is_none(), Refused::NoTransaction)?;
         attempt.note_read(table, key)
     }

@@ -157,20 +157,20 @@ fn a_side_effect_whose_name_is_too_long_is_not_made() {
 }
 
 #[test]
-fn a_transaction_is_refused_at_its_49th_object_even_if_the_body_ignores_that() {
+fn a_transaction_is_refused_at_its_10_001st_object_even_if_the_body_ignores_that() {
     let app = app_with(|ctx, _| {
         let mut refused = None;
         let committed = ctx.transaction(|txn| {
             // One object may be written any number of times.
             (0..100).try_for_each(|_| txn.write("t", "1", "v"))?;
-            refused = (1..1000).find(|key: &u32| txn.write("t", key.to_string(), "v").is_err());
+            refused = (1..11_000).find(|key: &u32| txn.write("t", key.to_string(), "v").is_err());
             Ok(())
         });
         let Err(Error::Refused { code, .. }) = committed else { return Err("committed".into()) };
         Ok(format!("{refused:?} {code:?}").into_bytes())
     });
     let mut engine = harness(&app).unwrap();
-    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"Some(49) TransactionTooLarge"));
+    assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"Some(10001) TransactionTooLarge"));
     assert_eq!(engine.object("t", b"1"), None);
 }
 

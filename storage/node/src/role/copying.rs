@@ -302,6 +302,7 @@ impl<D: Disk> Core<D> {
                 | KeyValueEvent::TaskDone { .. }
                 | KeyValueEvent::Persisted(_)
                 | KeyValueEvent::Value { .. }
+                | KeyValueEvent::Values { .. }
                 | KeyValueEvent::Binary { .. }
                 | KeyValueEvent::ViewKept { .. }
                 | KeyValueEvent::MendEnded

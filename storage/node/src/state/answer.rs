@@ -32,6 +32,8 @@ pub(super) enum Wanted {
     /// The value of a key. If it does not fit into a message, it is written to `landing` in the peer's
     /// memory.
     Value { form: ValueForm, key: Arc<[u8]>, landing: Option<Landing> },
+    /// The bases with these keys, for a reader with this cursor.
+    Bases { keys: Arc<[Arc<[u8]>]>, cursor: SeqNum },
     /// The piece of a binary that begins at an offset.
     Binary { hash: [u8; 32], offset: u64 },
     /// The first page of the state after this key, unless it begins with the entries that the peer knows.

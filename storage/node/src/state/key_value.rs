@@ -102,6 +102,11 @@ pub trait KeyValue {
     /// Reads the value of a key.
     fn read(&mut self, id: u64, key: Arc<[u8]>);
 
+    /// Reads the short values of keys, one after the other, until they have [`SCAN_PAGE_BYTES`] together.
+    ///
+    /// [`SCAN_PAGE_BYTES`]: halfmoon_wire::limits::SCAN_PAGE_BYTES
+    fn read_many(&mut self, id: u64, keys: Arc<[Key]>);
+
     /// Reads a binary from an offset on.
     fn read_binary(&mut self, id: u64, hash: [u8; 32], offset: u64);
 
@@ -149,6 +154,13 @@ pub enum KeyValueEvent {
         id: u64,
         /// The value, if the key has one.
         value: Option<Arc<[u8]>>,
+    },
+    /// The values of the first keys of [`KeyValue::read_many`] were read.
+    Values {
+        /// The id of the read.
+        id: u64,
+        /// The value of each key, if it has one.
+        values: Vec<Option<Arc<[u8]>>>,
     },
     /// A piece of a binary was read.
     Binary {

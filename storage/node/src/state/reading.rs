@@ -12,12 +12,12 @@
 
 use std::sync::Arc;
 
-use halfmoon_fold::{Base, BaseValue, expiry_ns};
+use halfmoon_fold::{Base, BaseValue, Key, expiry_ns, key};
 use halfmoon_wire::patch::Patched;
 use halfmoon_wire::payload::Stored;
-use halfmoon_wire::{SeqNum, StateReply, broken};
+use halfmoon_wire::{ObjectKey, SeqNum, ShortBase, StateReply, broken, many};
 
-use crate::lanes::Lanes;
+use crate::lanes::{Lanes, RequestId};
 use crate::limits::STATE_READS_MAX;
 use crate::metrics::add;
 use crate::state::answer::{LANE_BUSY, Pending, ValueForm, Wanted};
@@ -140,6 +140,49 @@ impl<F: Clone> State<F> {
                 pending.answer_value(*form, Some(stored), *landing, lanes);
             }
         }
+    }
+
+    /// Reads the bases of many objects of a table. Each is read once, so this passes the cache by.
+    pub(super) fn read_bases(
+        &mut self,
+        id: RequestId,
+        (table, keys): (&str, &[u8]),
+        cursor: SeqNum,
+        lanes: &mut Lanes,
+    ) {
+        if self.database_reads.len() >= STATE_READS_MAX || lanes.is_busy(id.lane) {
+            return lanes.answer(id, StateReply::Failed("busy: too many reads"));
+        }
+        let keys = many::decode_keys(keys).unwrap_or_default().into_iter();
+        let keys: Arc<[Key]> = keys.map(|key| key::base(ObjectKey { table, key })).collect();
+        let is_overlaid = keys.iter().any(|key| self.overlay.contains_key(key));
+        let pending = Pending { id, wanted: Wanted::Bases { keys: keys.clone(), cursor } };
+        let id = self.note_database_read(pending, is_overlaid);
+        self.database.read_many(id, keys);
+    }
+
+    /// Answers with the bases that are plain. The reader asks for each other one by itself.
+    pub(super) fn finish_bases(
+        &self,
+        read: &DatabaseRead,
+        values: &[Option<Arc<[u8]>>],
+        lanes: &mut Lanes,
+    ) {
+        let Wanted::Bases { keys, cursor } = &read.pending.wanted else { return };
+        let is_seen = |seq: SeqNum| seq <= *cursor || broken!(BaseNewerThanCursor);
+        let bases =
+            keys.iter().zip(values).map(|(key, stored)| match stored.as_deref().map(Base::parse) {
+                _ if read.was_overlaid || self.overlay.contains_key(key) => ShortBase::Other,
+                None if is_seen(self.folded) => ShortBase::Absent,
+                Some(Ok(Base { seq, value: BaseValue::Deleted })) if is_seen(seq) => {
+                    ShortBase::Present(seq, None)
+                }
+                Some(Ok(Base { seq, value: BaseValue::Inline(value) })) if is_seen(seq) => {
+                    ShortBase::Present(seq, Some(value))
+                }
+                None | Some(_) => ShortBase::Other,
+            });
+        read.pending.answer(StateReply::Bases(bases.collect()), lanes);
     }
 
     /// Whether this node has folded the log up to where the reader's index begins.

@@ -78,6 +78,7 @@ pub(super) fn parse_put(
         | StateRequest::GetRank { .. }
         | StateRequest::GetValue { .. }
         | StateRequest::GetBase { .. }
+        | StateRequest::GetBases { .. }
         | StateRequest::GetResult { .. }
         | StateRequest::GetBinary { .. }
         | StateRequest::Scan { .. }

@@ -240,7 +240,10 @@ impl<F: Clone> State<F> {
                 }
                 Wanted::ObjectKeys(keys) => keys.needed,
                 Wanted::Missed(comparison) => comparison.needed,
-                Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => continue,
+                Wanted::Durable
+                | Wanted::Value { .. }
+                | Wanted::Bases { .. }
+                | Wanted::Binary { .. } => continue,
             };
 
             if !self.has_applied(needed) && !broken!(ScanMissesOverlay) {
@@ -257,7 +260,10 @@ impl<F: Clone> State<F> {
                 Wanted::Page { after, .. } => self.database.scan(id, after),
                 Wanted::ObjectKeys(keys) => self.database.select(id, keys.selection),
                 Wanted::Missed(comparison) => self.database.select(id, comparison.selection()),
-                Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
+                Wanted::Durable
+                | Wanted::Value { .. }
+                | Wanted::Bases { .. }
+                | Wanted::Binary { .. } => {}
             }
         }
     }
@@ -274,7 +280,10 @@ impl<F: Clone> State<F> {
             }
             Wanted::Missed(comparison) => self.finish_comparison(read, comparison, page, lanes),
             Wanted::ObjectKeys(wanted) => send_keys(read, wanted, page, lanes),
-            Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
+            Wanted::Durable
+            | Wanted::Value { .. }
+            | Wanted::Bases { .. }
+            | Wanted::Binary { .. } => {}
         }
     }
 

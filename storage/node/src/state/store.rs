@@ -311,7 +311,7 @@ impl Store {
 
     /// Sends a task to one of the reading threads.
     fn send_read(&self, task: ReadTask) {
-        let is_value = matches!(task, ReadTask::Value { .. });
+        let is_value = matches!(task, ReadTask::Value { .. } | ReadTask::Values { .. });
         if let Some(reads) = if is_value { &self.reads } else { &self.long_reads } {
             reads.send(task).ok();
         }
@@ -442,6 +442,10 @@ impl KeyValue for Store {
 
     fn read(&mut self, id: u64, key: Arc<[u8]>) {
         self.send_read(ReadTask::Value { id, key });
+    }
+
+    fn read_many(&mut self, id: u64, keys: Arc<[Key]>) {
+        self.send_read(ReadTask::Values { id, keys });
     }
 
     fn read_binary(&mut self, id: u64, hash: [u8; 32], offset: u64) {

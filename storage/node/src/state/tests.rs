@@ -149,6 +149,10 @@ impl KeyValue for TestDatabase {
         self.0.borrow_mut().reads.push(id);
     }
 
+    fn read_many(&mut self, _: u64, _: Arc<[Arc<[u8]>]>) {
+        unreachable!("no base is read");
+    }
+
     fn read_binary(&mut self, _: u64, _: [u8; 32], _: u64) {
         unreachable!("no binary is read");
     }

@@ -67,6 +67,7 @@ impl Views {
             | StateRequest::ForgetCell { .. }
             | StateRequest::GetValue { .. }
             | StateRequest::GetBase { .. }
+            | StateRequest::GetBases { .. }
             | StateRequest::GetResult { .. }
             | StateRequest::GetBinary { .. }
             | StateRequest::Scan { .. }

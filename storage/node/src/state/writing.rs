@@ -272,6 +272,7 @@ impl<F: Clone> State<F> {
         match pending.wanted {
             Wanted::Durable => pending.answer(StateReply::Done, lanes),
             Wanted::Value { .. }
+            | Wanted::Bases { .. }
             | Wanted::Binary { .. }
             | Wanted::Page { .. }
             | Wanted::Missed(_)

@@ -65,11 +65,31 @@ fn base(peer: &mut Peer, node: &mut Node, key: u8, reader: Reader) -> BaseAnswer
     let request =
         StateRequest::GetBase { object: object_key(&object), min_folded, cursor, landing: None };
     let answer = peer.request(node, request, base_answer);
+    let (table, keys) = (&*object.table, &many::encode_keys(&[&object.key]));
+    let short = peer.request(
+        node,
+        StateRequest::GetBases { table, keys, min_folded, cursor },
+        short_answer,
+    );
+    let is_short = !matches!(answer, BaseAnswer::Stored(..) | BaseAnswer::TooOld);
+    assert_eq!(short.as_ref(), is_short.then_some(&answer), "a request for many finds the same");
+
     let BaseAnswer::Stored(seq, id) = answer else { return answer };
     let request = StateRequest::GetValue { object: object_key(&object), id, landing: None };
     match peer.request(node, request, base_answer) {
         BaseAnswer::Value(_, value) => BaseAnswer::Value(seq, value),
         other => panic!("the stored value of a base is {other:?}"),
+    }
+}
+
+/// The answer for the only key of a request for many. `None`: it takes a request of its own.
+fn short_answer(reply: &StateReply<'_>) -> Option<BaseAnswer> {
+    let StateReply::Bases(bases) = reply else { return Some(base_answer(reply)) };
+    match bases[0] {
+        ShortBase::Absent => Some(BaseAnswer::None),
+        ShortBase::Present(seq, None) => Some(BaseAnswer::Deleted(seq.0)),
+        ShortBase::Present(seq, Some(value)) => Some(BaseAnswer::Value(seq.0, value.to_vec())),
+        ShortBase::Other => None,
     }
 }
 

@@ -334,6 +334,7 @@ fn copied(reply: StateReply<'_>) -> Reply {
             Reply::Value(found.map(|(seq, value)| ReadValue { seq, value: value.map(bytes) }))
         }
         StateReply::StoredBase(seq, stored) => Reply::StoredBase(seq, stored),
+        StateReply::Bases(bases) => Reply::Bases(bases.iter().map(|base| base.copied()).collect()),
         StateReply::NeedRoom { len } => Reply::NeedRoom(len),
         StateReply::Binary { total, bytes } => Reply::Binary { total, bytes: bytes.to_vec() },
         StateReply::NoBinary => Reply::NoBinary,

@@ -21,12 +21,44 @@ impl EngineOps {
         min_folded: SeqNum,
         cursor: SeqNum,
     ) -> Result<Base<Value>, OpsError> {
-        let (log, tag) = (&self.base.log, object.tag());
-        let is_written = log.has_record(tag) && !broken!(WrittenBaseCached); // C2
-        let key = (cursor <= log.applied() && !is_written).then_some(Key::Base(tag));
-
+        let key = self.key_of_base(object.tag(), cursor);
         let fetch = async || self.base_from(object, min_folded, cursor).await;
         Ok(as_of(self.through_cache(key, object, fetch).await?, cursor))
+    }
+
+    /// The key of a base in the cache, unless the cache must not have it.
+    fn key_of_base(&self, tag: Tag, cursor: SeqNum) -> Option<Key> {
+        let is_written = self.base.log.has_record(tag) && !broken!(WrittenBaseCached); // C2
+        (cursor <= self.base.log.applied() && !is_written && self.uses_cache())
+            .then_some(Key::Base(tag))
+    }
+
+    /// The same as [`Self::cached_base`], if the cache has it.
+    pub(super) fn base_in_cache(
+        &self,
+        tag: Tag,
+        object: &Object,
+        cursor: SeqNum,
+    ) -> Option<Base<Value>> {
+        self.hit(self.key_of_base(tag, cursor)?, object).map(|base| as_of(base, cursor))
+    }
+
+    /// Notes that the fetch of a base begins. Returns the key for [`Self::keep_base`].
+    pub(super) fn want_base(&self, tag: Tag, cursor: SeqNum) -> Option<Key> {
+        self.key_of_base(tag, cursor)
+            .inspect(|key| self.base.cache.want(*key, self.base.log.applied()))
+    }
+
+    /// Keeps a base or a row, whose fetch has begun at the position `began`.
+    pub(super) fn keep_base(&self, key: Key, began: SeqNum, object: &Object, base: &Base<Value>) {
+        self.base.cache.fill(key, began, object, map_value(base.clone(), |value| value.bytes()));
+        self.count_miss();
+    }
+
+    fn hit(&self, key: Key, object: &Object) -> Option<Base<Value>> {
+        let base = self.base.cache.get(key, object)?;
+        count(&self.base.metrics.cache_hits_total);
+        Some(map_value(base, Value::Bytes))
     }
 
     /// The row of an object, for a reader who has found no value in the cluster up to `cursor`.
@@ -124,23 +156,33 @@ impl EngineOps {
         }
     }
 
-    /// The last record of an object. The engine has only the newest part of the log in memory.
-    pub(super) async fn cached_record(
+    /// A record for its payload. All its objects share one copy in the cache.
+    pub(super) async fn cached_payload(
         &self,
         seq: SeqNum,
         tag: Tag,
     ) -> Result<StreamRecord, OpsError> {
+        self.cached_record(seq, tag, Tag(seq.0)).await
+    }
+
+    /// A record with this tag. The engine has only the newest part of the log in memory.
+    pub(super) async fn cached_record(
+        &self,
+        seq: SeqNum,
+        tag: Tag,
+        kept_as: Tag,
+    ) -> Result<StreamRecord, OpsError> {
         if let Some(record) = self.load_from_memory(seq, tag) {
             return Ok(record);
         }
-        if let Some(record) = self.base.cache.record(tag, seq) {
+        if let Some(record) = self.base.cache.record(kept_as, seq) {
             count(&self.base.metrics.cache_hits_total);
             return Ok(record);
         }
 
         let record = self.load(seq, tag).await?;
         if self.uses_cache() {
-            self.base.cache.keep_record(tag, record.clone());
+            self.base.cache.keep_record(kept_as, record.clone());
             self.count_miss();
         }
         Ok(record)
@@ -155,9 +197,8 @@ impl EngineOps {
     ) -> Result<Base<Value>, OpsError> {
         let (cache, began) = (&self.base.cache, self.base.log.applied());
         let Some(key) = key.filter(|_| self.uses_cache()) else { return Box::pin(fetch()).await };
-        if let Some(base) = cache.get(key, object) {
-            count(&self.base.metrics.cache_hits_total);
-            return Ok(map_value(base, Value::Bytes));
+        if let Some(base) = self.hit(key, object) {
+            return Ok(base);
         }
 
         cache.want(key, began);
@@ -167,8 +208,7 @@ impl EngineOps {
             base,
             Base::TooOld | Base::Value(Some(Written { value: Some(Value::Landed(..)), .. }))
         ) {
-            cache.fill(key, began, object, map_value(base.clone(), |value| value.bytes()));
-            self.count_miss();
+            self.keep_base(key, began, object, &base);
         }
         Ok(base)
     }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use futures_util::future::join_all;
 use halfmoon_client::RangePage;
-use halfmoon_protocol::{Stop, TXN_WRITES_MAX, watch};
+use halfmoon_protocol::{Stop, narrow, watch};
 use halfmoon_wire::{broken, wait};
 
 use super::keys::{end_of, list};
@@ -61,7 +61,7 @@ async fn sweep(calls: &Rc<Calls>, mut marks: &[Vec<u8>]) -> Result<(), Halt> {
     }
 
     let records =
-        unwatched.chunks(TXN_WRITES_MAX).map(|it| watch::unmark_all(&look.ops, it, look.at()));
+        unwatched.chunks(narrow::WRITES_MAX).map(|it| watch::unmark_all(&look.ops, it, look.at()));
     join_all(records).await.into_iter().collect::<Result<(), _>>()?;
     drop(look);
 

@@ -37,6 +37,7 @@ const OPEN_FILES_LEAST: usize = 10;
 /// A task for a reading thread. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum ReadTask {
     Value { id: u64, key: Arc<[u8]> },
+    Values { id: u64, keys: Arc<[Key]> },
     Binary { id: u64, hash: [u8; 32], offset: u64 },
     Page { id: u64, after: Arc<[u8]> },
     PageOfView { id: u64, view: View, after: Arc<[u8]> },
@@ -144,6 +145,7 @@ impl Parts {
         verified: &mut VerifiedBinaries,
     ) -> Result<KeyValueEvent, NodeError> {
         let (ReadTask::Value { id, .. }
+        | ReadTask::Values { id, .. }
         | ReadTask::Binary { id, .. }
         | ReadTask::Page { id, .. }
         | ReadTask::Selection { id, .. }
@@ -179,6 +181,18 @@ impl Parts {
     ) -> fjall::Result<KeyValueEvent> {
         Ok(match task {
             ReadTask::Value { id, key } => KeyValueEvent::Value { id, value: self.get(&key)? },
+            ReadTask::Values { id, keys } => {
+                let (mut values, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+                for key in keys.iter() {
+                    let value = self.get(key)?;
+                    bytes += value.as_ref().map_or(0, |value| value.len());
+                    if bytes > halfmoon_wire::limits::SCAN_PAGE_BYTES {
+                        break;
+                    }
+                    values.push(value);
+                }
+                KeyValueEvent::Values { id, values }
+            }
             ReadTask::Binary { id, hash, offset } => {
                 let mut read = || self.first().read_binary(hash, offset, verified);
                 let piece = read().or_else(|_| self.check_binary(&hash).and_then(|()| read()))?;
