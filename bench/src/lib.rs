@@ -60,5 +60,5 @@ pub fn app() -> halfmoon::App {
     app = apps::bank::add_to(app);
     app = contention::add_to(app);
     app = endless::add_to(app);
-    apps::work::add_to(app)
+    peers::batches::add_to(apps::work::add_to(app))
 }

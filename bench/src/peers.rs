@@ -2,6 +2,7 @@
 //! systems that are installed on this machine. A *peer* is such a system. All systems get the same loads in
 //! turn.
 
+pub(crate) mod batches;
 mod by_hand;
 mod command;
 pub(crate) mod connection;
@@ -120,6 +121,10 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub rate: Vec<u32>,
 
+    /// The ids that each system has before it gets batches of events.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(0..=1_000_000_000))]
+    pub ids: u64,
+
     /// How often and for how long loads are measured.
     #[command(flatten)]
     pub repeats: Repeats,
@@ -152,6 +157,8 @@ pub enum Subject {
     Updates,
     /// The system keeps large values. Changes of eight bytes are compared.
     Ranges,
+    /// The system has transactions of thousands of objects. Batches of events are compared.
+    Batches,
 }
 
 /// How a load differs from the others.
@@ -182,6 +189,8 @@ enum Request {
     OneObject { bytes: u32 },
     /// The request changes eight bytes in a value of this size.
     Range { bytes: u64 },
+    /// The request counts so many events in one transaction.
+    Events { events: u32 },
 }
 
 /// A round of all loads.
@@ -225,7 +234,9 @@ impl Peer {
     const fn subjects(self) -> &'static [Subject] {
         match self {
             Self::Restate => &[Subject::Functions],
-            Self::Postgres => &[Subject::Records, Subject::Updates, Subject::Ranges],
+            Self::Postgres => {
+                &[Subject::Records, Subject::Updates, Subject::Ranges, Subject::Batches]
+            }
             Self::Redis => &[Subject::Records, Subject::Ranges],
             Self::Etcd | Self::Nats => &[Subject::Records],
         }
@@ -301,6 +312,7 @@ impl Request {
             Self::Call(work) => format!("call: {}", work.name),
             Self::Update { bytes } => format!("keyed update of {bytes} bytes"),
             Self::OneObject { .. } => "keyed update of one object".to_owned(),
+            Self::Events { events } => format!("batch of {events} events"),
             Self::Range { bytes } if bytes < 1 << 20 => format!("change 8 of {bytes} bytes"),
             Self::Range { bytes } => format!("change 8 bytes of {} MiB", bytes >> 20),
         }
@@ -357,11 +369,17 @@ pub fn calls(
             options.value_bytes.iter().map(|&bytes| Request::Update { bytes }).collect()
         }
         Subject::Ranges => vec![Request::Range { bytes: BOOK_BYTES }],
+        Subject::Batches => Vec::new(),
         Subject::Functions | Subject::Records => WORK.map(Request::Call).to_vec(),
     };
     let mut loads = options.loads(&requests, &servers);
     if subject == Subject::Updates {
         loads.extend(options.loads_on_one_object(&servers));
+    }
+    if subject == Subject::Batches {
+        runtime.block_on(batches::fill(&deployed, options.ids))?;
+        let other = servers.running.first().map(|server| server.peer.name());
+        loads = batches::loads(other, options.clients.iter().copied().max().unwrap_or(0));
     }
     if subject == Subject::Ranges {
         let alone = |work| Kind { work, clients: 1, offered_per_s: None, system: HALFMOON };
@@ -374,9 +392,12 @@ pub fn calls(
             Request::Update { bytes } => (SIZED_UPDATE, bytes.into()),
             Request::OneObject { bytes } => (ONE_OBJECT, bytes.into()),
             Request::Range { bytes } => (RANGE, bytes),
+            Request::Events { events } => (batches::WORK, events.into()),
             Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
-        let caller = Caller::new(&deployed, work, Keys::With, bytes);
+        // The ids of events take the place of keys.
+        let keys = if subject == Subject::Batches { Keys::Without } else { Keys::With };
+        let caller = Caller::new(&deployed, work, keys, bytes);
         Ok(match load.schedule(round.lasting) {
             Some(schedule) => runtime.block_on(caller.load_on(schedule, round.number)),
             None => runtime.block_on(caller.load(load.clients, round.lasting, round.number)),
@@ -418,6 +439,7 @@ impl Servers {
                 match subject {
                     Subject::Updates => by_hand::start(&directory, &options.value_bytes).await,
                     Subject::Ranges => ranges::start(peer, &directory).await,
+                    Subject::Batches => batches::start(&directory, options.ids).await,
                     Subject::Records | Subject::Functions => {
                         Ok(vec![Server::start(peer, &directory.join(name)).await?])
                     }
@@ -520,6 +542,9 @@ async fn load_other(
             return by_hand::load(server, bytes, (load, lasting), keep).await;
         }
         Request::Range { .. } => return ranges::load(server, load, lasting, keep).await,
+        Request::Events { events } => {
+            return batches::load(server, events, load.clients, lasting).await;
+        }
         Request::Append { .. } | Request::Call(_) => {}
     }
 

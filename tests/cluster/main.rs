@@ -13,6 +13,7 @@ mod crash;
 mod demo;
 mod disk;
 mod environment;
+mod events;
 mod everyday;
 mod failover;
 mod formats;

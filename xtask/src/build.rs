@@ -97,8 +97,13 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 
 /// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
-    let examples =
-        ["--example=relay", "--example=orders", "--example=large_values", "--example=update"];
+    let examples = [
+        "--example=relay",
+        "--example=orders",
+        "--example=large_values",
+        "--example=events",
+        "--example=update",
+    ];
     optimized(&[&["--bins"], &examples[..]].concat())
 }
 

@@ -42,7 +42,7 @@ const DELETED_WITHIN: Duration = Duration::from_secs(10);
 pub(super) struct KeptClients(tokio::sync::Mutex<Vec<Arc<Client>>>);
 
 /// The kept connection with this number.
-async fn kept_client(server: &Server, number: usize) -> anyhow::Result<Arc<Client>> {
+pub(super) async fn kept_client(server: &Server, number: usize) -> anyhow::Result<Arc<Client>> {
     let mut kept = server.kept.0.lock().await;
     while kept.len() <= number {
         kept.push(Arc::new(connect(server).await?));

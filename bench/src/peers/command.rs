@@ -52,6 +52,7 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
             ("functions", Subject::Functions),
             ("updates", Subject::Updates),
             ("ranges", Subject::Ranges),
+            ("batches", Subject::Batches),
         ];
         let wanted = subjects.into_iter().filter(|(_, subject)| options.wants(*subject));
         let all = in_parts(wanted, |(name, subject)| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 
-use super::{HALFMOON, Kind, Peer, Request, by_hand, quiet, ranges};
+use super::{HALFMOON, Kind, Peer, Request, batches, by_hand, quiet, ranges};
 use crate::benchmark::Figures;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
@@ -56,7 +56,8 @@ impl Measured {
             Request::Append { .. }
             | Request::Update { .. }
             | Request::OneObject { .. }
-            | Request::Range { .. } => 1,
+            | Request::Range { .. }
+            | Request::Events { .. } => 1,
             Request::Call(work) => work.appends,
         };
         self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
@@ -68,7 +69,45 @@ impl Measured {
         let amount =
             |kind: Kind| (!matches!(kind.work, Request::OneObject { .. })).then(|| kind.amount());
         let key = move |load: &Load| (amount(load.kind), load.kind.work.name());
-        self.loads.chunk_by(move |one, next| key(one) == key(next))
+        let all = self.loads.chunk_by(move |one, next| key(one) == key(next));
+        all.filter(|loads| !matches!(loads[0].kind.work, Request::Events { .. }))
+    }
+
+    /// Compares Halfmoon's best rate of events for each size of a batch with the other system's best of all.
+    fn compare_batches(&self) -> Vec<String> {
+        let per_event = |load: &Load| {
+            let Request::Events { events } = load.kind.work else { return None };
+            let [low, high] =
+                load.overall.rate_range_per_s.map(|rate| digits(rate * f64::from(events)));
+            let (rate, amount) = (load.overall.rate_per_s * f64::from(events), load.kind.amount());
+            let text = format!("{} {} ({low} to {high}; {amount})", load.kind.system, digits(rate));
+            Some((events, rate, text))
+        };
+        let all = |is_own: bool| {
+            self.loads
+                .iter()
+                .filter(move |it| (it.kind.system == HALFMOON) == is_own)
+                .filter_map(per_event)
+        };
+        let by_rate =
+            |one: &(u32, f64, String), other: &(u32, f64, String)| one.1.total_cmp(&other.1);
+        let best_other = all(false).max_by(by_rate);
+
+        let sizes = BTreeSet::from_iter(all(true).map(|(events, ..)| events));
+        let best_own = sizes
+            .into_iter()
+            .filter_map(|size| all(true).filter(|it| it.0 == size).max_by(by_rate));
+        let mut lines = Vec::from_iter(best_own.map(|(events, rate, own)| {
+            let beside = best_other.as_ref().map(|(size, best, other)| {
+                format!(
+                    ", which is {} times the best of {other}, in batches of {size}",
+                    digits(rate / best)
+                )
+            });
+            format!("Events a second in batches of {events}: {own}{}.", beside.unwrap_or_default())
+        }));
+        lines.extend(best_other.map(|_| batches::METHOD.to_owned()));
+        lines
     }
 
     /// Plots one load on all systems: latencies if there is one client, and rates otherwise.
@@ -235,6 +274,7 @@ impl Figures for Measured {
 
     fn summary(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.compared().filter_map(compare_with_best).collect();
+        lines.extend(self.compare_batches());
         if let Some(floor_ms) = self.floor_ms {
             lines.push(format!(
                 "Halfmoon keeps three copies of each record, and a system without standbys one. The floor \
@@ -321,6 +361,30 @@ mod tests {
         assert!(summary[1].contains("100 a second") && summary[1].contains("Halfmoon is 2.00"));
         assert!(summary[2].contains("500 a second") && summary[2].contains("PostgreSQL is 2.00"));
         assert!(measured.plots().contains("Keyed updates of 100 bytes, p99"));
+    }
+
+    #[test]
+    fn batches_are_compared_by_events_with_the_other_system_at_its_best() {
+        let at = |system, events, clients, rate_per_s| {
+            let Load { kind, overall } = load(Request::Events { events }, clients, 1.0);
+            Load { kind: Kind { system, ..kind }, overall: Overall { rate_per_s, ..overall } }
+        };
+        let loads = vec![
+            at(HALFMOON, 24, 4, 1000.0),
+            at("PostgreSQL", 24, 4, 1000.0),
+            at(HALFMOON, 1000, 1, 96.0),
+            at("PostgreSQL", 1000, 1, 48.0),
+            at(HALFMOON, 1000, 2, 50.0),
+        ];
+        let summary = Measured { loads, ..Measured::default() }.summary();
+        assert!(
+            summary[0].contains("of 24: ") && summary[0].contains("0.500 times"),
+            "{summary:?}"
+        );
+        assert!(
+            summary[1].contains("of 1000: ") && summary[1].contains("2.00 times"),
+            "{summary:?}"
+        );
     }
 
     #[test]

@@ -314,6 +314,9 @@ impl Order {
             return Verdict::Refused(refusal);
         }
 
+        if !self.tags.admits(append.tags().len()) {
+            return Verdict::Refused(Refusal::Invalid);
+        }
         let len = halfmoon_wire::encoded_len(append.tags().len(), append.payload.len());
         let has_room_for_places = self.tags.has_room(append.tags().len());
         if !has_room_for_id || !has_room_for_places || !window.has_room(len) {

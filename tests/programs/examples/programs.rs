@@ -167,6 +167,17 @@ fn count(ctx: &mut Ctx, key: &str) -> Result<()> {
     ctx.update(BOOKS, key, one_more).map(drop)
 }
 
+fn transact_widely(txn: &mut Txn<'_>) -> Result<()> {
+    let keys = Vec::from_iter((0..300).map(|copy| format!("copy/{copy}")));
+    let copies = txn.read_many(BOOKS, &keys)?;
+    if copies.iter().any(|copy| copy.as_deref() != copies[0].as_deref()) {
+        return Err("the copies of a wide transaction differ".into());
+    }
+    let count = one_more(txn.read(BOOKS, TRANSACTIONS)?.as_deref());
+    txn.write(BOOKS, TRANSACTIONS, &count)?;
+    keys.iter().try_for_each(|key| txn.write(BOOKS, key, &count))
+}
+
 fn one_more(counter: Option<&[u8]>) -> Vec<u8> {
     let old: Option<u64> = counter.and_then(|bytes| serde_json::from_slice(bytes).ok());
     (old.unwrap_or(0) + 1).to_string().into_bytes()
@@ -213,6 +224,7 @@ impl Run {
                 self.add(ctx.transaction(|txn| Self::of(client).transact(txn, &accesses))?);
             }
             Op::Refused(accesses) => self.transact_in_vain(ctx, &accesses)?,
+            Op::WideTransaction => ctx.transaction(transact_widely)?,
             Op::Tally(between) => self.tally(ctx, between)?,
             Op::Call(ops) => self.add(ctx.call_json("carry_out", &(self.client, ops))?),
             Op::Parallel(lists) => self.call_at_once(ctx, lists)?,

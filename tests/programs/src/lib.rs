@@ -154,6 +154,9 @@ pub enum Op {
     Transaction(Vec<Access>),
     /// Does the same, but the body ignores a write that the SDK refuses. So nothing of it happens.
     Refused(Vec<Access>),
+    /// Counts itself as a transaction, and writes the new number into hundreds of objects of all clients.
+    /// They have to be equal before.
+    WideTransaction,
     /// Reads a counter of all clients, does this, and writes the next number. It uses no transaction, and
     /// reads the counter again after a conflict.
     Tally(Vec<Self>),

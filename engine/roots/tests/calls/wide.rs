@@ -2,10 +2,10 @@
 
 use halfmoon::{App, Ctx, Function, Result, Table};
 use halfmoon_client::testing::{ENGINE, World};
+use halfmoon_wire::Incarnation;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX, narrow};
 use halfmoon_wire::version::SAFE_DEFAULTS;
-use halfmoon_wire::{Incarnation, encoded_len};
 
 use super::{Gate, OLDEST, TestEngine, keyed, returned};
 
@@ -63,7 +63,7 @@ fn an_object_takes_no_more_memory_or_log_among_ten_thousand_than_among_one_thous
         assert_eq!(returned(&engine.answer(call)), Some(&[1][..]));
 
         let log = engine.world.log.borrow();
-        let lengths = log.records.iter().map(|it| encoded_len(it.tags.len(), it.payload.len()));
+        let lengths = log.records.iter().map(|it| it.bytes.len());
         [memory / count, lengths.max().unwrap() / count]
     });
     assert!(few[0] > 100 && few[1] < 30, "{few:?}");

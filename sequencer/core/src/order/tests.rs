@@ -259,6 +259,15 @@ fn places_in_a_tag_are_the_same_for_a_machine_that_has_only_the_trimmed_log() {
 }
 
 #[test]
+fn a_wide_record_may_take_a_sixteenth_of_the_places() {
+    let mut machine = Machine::new();
+    machine.order.limit_places(1600);
+    let tags = Vec::from_iter(1..=101);
+    assert_eq!(machine.append(&request(1, &[], &tags)), Verdict::Refused(Refusal::Invalid));
+    assert!(matches!(machine.append(&request(2, &[], &tags[1..])), Verdict::Ordered(_)));
+}
+
+#[test]
 fn a_tag_begins_again_at_0_once_all_of_its_records_are_trimmed() {
     let mut machine = Machine::new();
     for local in 1..=3 {

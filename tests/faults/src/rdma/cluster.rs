@@ -50,8 +50,9 @@ pub(super) const LARGE_VALUES: Check =
 pub(super) fn run(machine: &Machine, checks: &[Check]) -> anyhow::Result<Tally> {
     let program = program()?;
     fs::copy(&program, machine.share().join("halfmoon"))?;
-    let functions = stripped("examples/large_values")?;
-    fs::copy(&functions, machine.share().join("large_values"))?;
+    for example in ["large_values", "events"] {
+        fs::copy(stripped(&format!("examples/{example}"))?, machine.share().join(example))?;
+    }
 
     let mut tally = Tally::default();
     for one in checks {
@@ -171,6 +172,7 @@ fn judge_values(lines: &[String]) -> Result<(), String> {
         }
     }
     for expected in [
+        "events in the longest record: 9999",
         "report with-device: transport RDMA, on all",
         "report without-device: transport TCP, on all",
     ] {
@@ -213,6 +215,7 @@ mod tests {
                  bytes copied by the transport before the last value: 3145728\n\
                  bytes copied by the transport with the last value: {last}\n\
                  between nodes: 9 bytes over RDMA, 0 bytes over TCP\n\
+                 events in the longest record: 9999\n\
                  report with-device: transport RDMA, on all\n\
                  report without-device: transport TCP, on all"
             )))

@@ -28,6 +28,10 @@ echo "bytes copied by the engine on the way in: $(metric value_bytes_copied_tota
 echo "bytes copied by the engine on the way out: $(metric value_bytes_copied_out_total)"
 echo "bytes copied by the transport before the last value: $before"
 echo "bytes copied by the transport with the last value: $(($(metric lane_bytes_copied_total) - before))"
+
+/mnt/halfmoon deploy /mnt/events
+events=$(seq -s , -f '{"id":"%065g","account":"a","cents":1}' 9999)
+echo "events in the longest record: $(echo "[$events]" | /mnt/halfmoon invoke count -)"
 echo "between nodes: $(metric lane_bytes_rdma_total) bytes over RDMA, $(metric lane_bytes_tcp_total) bytes over TCP"
 
 # The report of a benchmark names the transport that the lanes have, also after a fallback.

@@ -16,7 +16,9 @@ pub(crate) enum OpsError {
     State(#[from] StateError),
     #[error("this engine was evicted")]
     Evicted,
-    #[error("the sequencer refused the record as malformed")]
+    #[error(
+        "the sequencer refused the record: it is malformed, or has too many objects for `log_table_mib`"
+    )]
     Invalid,
     #[error("no state buffer is free for a value")]
     ArenaFull,

@@ -92,6 +92,9 @@ impl<'a> Client<'a> {
                         lock(&self.account.ledger).bytes_read_by(&ops) <= READ_WITH_WAIT_MAX_BYTES;
                     self.dice.add_tally(&mut ops, may_wait && fits);
                 }
+                if self.programs.is_all_current && self.dice.one_in(8) {
+                    ops.insert(self.dice.0.index(ops.len() + 1), Op::WideTransaction);
+                }
                 if may_wait {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);

@@ -33,6 +33,10 @@ impl Model {
                     self.transactions += 1;
                     self.access(accesses)
                 }
+                Op::WideTransaction => {
+                    self.transactions += 1;
+                    continue;
+                }
                 Op::Tally(between) => {
                     self.tallies += 1;
                     self.run(between)
