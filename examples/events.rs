@@ -1,7 +1,8 @@
 //! Counts batches of events. Each event counts once, however often it is sent, and in whichever batch.
 //!
 //! Run `halfmoon deploy target/debug/examples/events`, then
-//! `halfmoon invoke count '[{"id": "e1", "account": "ada", "cents": 5}]'` and `halfmoon table get totals ada`.
+//! `halfmoon invoke count '[{"id": "e1", "account": "ada", "cents": 5}]'`
+//! and `halfmoon table get totals ada`.
 
 use std::collections::BTreeMap;
 

@@ -20,8 +20,8 @@ use crate::random::random_from;
 
 /// What the report says of this comparison.
 pub(super) const METHOD: &str = "For batches, both systems draw the events themselves, note each new id, and \
-    add to 10,000 accounts in the same transaction. PostgreSQL runs one prepared statement, and waits for one \
-    of two standbys.";
+    add to 10,000 accounts in the same transaction. PostgreSQL runs one prepared statement, and waits for \
+    one of two standbys.";
 
 const IDS: &str = "bench_event_ids";
 const ACCOUNTS: &str = "bench_accounts";

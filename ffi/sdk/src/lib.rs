@@ -150,6 +150,9 @@ mod pages {
     #[doc = include_str!("../../../docs/recipes.md")]
     struct Recipes;
 
+    #[doc = include_str!("../../../docs/performance.md")]
+    struct Performance;
+
     #[doc = include_str!("../../../docs/operating/http.md")]
     struct Http;
 }

@@ -121,8 +121,8 @@ impl Tags {
         self.places_max = places_max;
     }
 
-    /// Whether a record with so many tags may ever be ordered. Engines begin no calls once seven eighths of the
-    /// places are taken. A wide commit must not take the rest, which the others need to end.
+    /// Whether a record with so many tags may ever be ordered. Engines begin no calls once seven eighths of
+    /// the places are taken. A wide commit must not take the rest, which the others need to end.
     pub(crate) const fn admits(&self, tags: usize) -> bool {
         tags <= halfmoon_wire::limits::narrow::TAGS_MAX || tags as u64 <= self.places_max / 16
     }

@@ -39,7 +39,7 @@ const READ_TIMEOUT_NS: u64 = 1_000_000_000;
 /// The longest such time, in ns.
 const READ_TIMEOUT_MAX_NS: u64 = 64_000_000_000;
 
-/// The size of the ring of each lane, in bytes. An append has conditions, so it may be longer than any record.
+/// The size of the ring of each lane, in bytes. An append has conditions, so it may exceed any record.
 const RING_BYTES: usize = 5 << 20;
 const _: () =
     assert!(APPEND_MAX_BYTES + 4096 <= RING_BYTES / halfmoon_transport::mailbox::MESSAGE_DIVISOR);

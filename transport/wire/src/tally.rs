@@ -32,8 +32,8 @@ pub struct Counted<'a> {
 }
 
 impl WriteTally {
-    /// Counts a write, unless it is refused. `before` is what this has returned for the last write of the same
-    /// object. Of several values of an object, the longest one counts.
+    /// Counts a write, unless it is refused. `before` is what this has returned for the last write of the
+    /// same object. Of several values of an object, the longest one counts.
     ///
     /// # Errors
     /// The transaction would pass a limit.

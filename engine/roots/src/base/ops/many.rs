@@ -1,5 +1,5 @@
-//! Finds the short values of many objects at once. It pays once for a batch: memory answers in one loop, and a
-//! storage node gets one request for many bases.
+//! Finds the short values of many objects at once. It pays once for a batch: memory answers in one loop, and
+//! a storage node gets one request for many bases.
 
 use std::collections::BTreeMap;
 
