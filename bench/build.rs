@@ -1,4 +1,4 @@
-//! Tells reports the profile of the build. Cargo names it only as a folder: `PROFILE/build/PACKAGE/out`.
+//! Tells reports the profile of the build. Cargo names it only as a folder: `PROFILE/build/PACKAGE/HASH/out`.
 
 fn main() {
     let out = std::path::PathBuf::from(std::env::var_os("OUT_DIR").unwrap_or_default());

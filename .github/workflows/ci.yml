@@ -20,7 +20,7 @@ jobs:
     timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
       # `.ci/run` installs packages of Debian 12, and `cost` has counts for this compiler.
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The tests use io_uring, mount file systems, and start hosts in namespaces. They can limit the writes of
       # a control group only in the host's hierarchy.
       options: --privileged --init --cgroupns=host
@@ -35,6 +35,9 @@ jobs:
           persist-credentials: false
           # The ledger names earlier commits.
           fetch-depth: 0
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - name: Install what the profile-guided wheels and the tests of MongoDB need

@@ -1,5 +1,5 @@
 # /// script
-# dependencies = ["httpx==0.28.1"]
+# dependencies = ["httpx==0.29.0"]
 # ///
 """Sells seats. An order waits in line for its seat, holds it for a while, and pays for it."""
 

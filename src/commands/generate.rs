@@ -50,7 +50,8 @@ mod tests {
     #[test]
     fn there_is_a_page_for_each_command_and_a_file_for_each_shell() {
         let folder = tempfile::tempdir().unwrap();
-        run(&Generate { directory: folder.path().join("new") }).unwrap();
+        let code = run(&Generate { directory: folder.path().join("new") }).unwrap();
+        assert_eq!(code, ExitCode::SUCCESS);
         let read = |name: &str| fs::read_to_string(folder.path().join("new").join(name)).unwrap();
 
         let page = read("man1/halfmoon-run.1");

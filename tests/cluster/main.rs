@@ -1,5 +1,5 @@
 //! Tests against clusters of real processes.
-#![expect(unreachable_pub, clippy::unwrap_used, reason = "tests")]
+#![expect(unreachable_pub, reason = "tests")]
 
 mod backup;
 mod bad_input;
@@ -8,6 +8,7 @@ mod billing;
 mod binaries;
 mod books;
 mod browser;
+mod built;
 mod certificates;
 mod crash;
 mod demo;

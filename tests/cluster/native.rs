@@ -8,6 +8,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::built::c_library;
 use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
 use crate::waiting::until;
@@ -17,11 +18,6 @@ const STRICT: [&str; 4] = ["-Wall", "-Wextra", "-Wpedantic", "-Werror"];
 
 fn in_tree(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
-}
-
-/// Cargo builds the library with these tests, and puts it into the same directory.
-fn library() -> PathBuf {
-    std::env::current_exe().unwrap().with_file_name("libhalfmoon_c.a")
 }
 
 /// Whether these programs are here. If not, the test is skipped.
@@ -44,7 +40,10 @@ fn succeed(command: &mut Command) {
 /// Compiles a source of this tree. Returns the path of the program.
 pub fn compile(compiler: &str, source: &str, flags: &[&str], scratch: &Scratch) -> String {
     let (program, mut command) = (scratch.path("program"), Command::new(compiler));
-    command.args(["-g", "-Wl,--gc-sections", "-Iffi/c/include", source]).args(flags).arg(library());
+    command
+        .args(["-g", "-Wl,--gc-sections", "-Iffi/c/include", source])
+        .args(flags)
+        .arg(c_library());
     succeed(
         command.args(["-lm", "-lpthread", "-ldl", "-o"]).arg(&program).current_dir(in_tree("")),
     );
@@ -222,7 +221,7 @@ fn make_project(project: &Path, language: &str, variables: &[(&str, &str)], opti
 fn install(prefix: &Path) {
     let for_cmake = prefix.join("lib/cmake/Halfmoon");
     fs::create_dir_all(&for_cmake).unwrap();
-    symlink(library(), prefix.join("lib/libhalfmoon_c.a")).unwrap();
+    symlink(c_library(), prefix.join("lib/libhalfmoon_c.a")).unwrap();
     symlink(in_tree("ffi/c/include"), prefix.join("include")).unwrap();
     for name in ["HalfmoonConfig.cmake", "HalfmoonConfigVersion.cmake"] {
         let file = fs::read_to_string(in_tree("deploy/package").join(name)).unwrap();

@@ -42,9 +42,7 @@ pub struct Dev {
 
 /// The path of an example of this build.
 pub fn example(name: &str) -> String {
-    let test = std::env::current_exe().unwrap();
-    let program = test.parent().unwrap().parent().unwrap().join("examples").join(name);
-    program.to_str().unwrap().to_owned()
+    crate::built::example(name).to_str().unwrap().to_owned()
 }
 
 /// Notes that a test cannot run here. Without this, the test would look as if it had passed.
@@ -212,7 +210,6 @@ impl Dev {
 }
 
 impl Drop for Dev {
-    #[expect(clippy::print_stderr, reason = "the test runner shows it with the failure")]
     fn drop(&mut self) {
         if matches!(self.process.try_wait(), Ok(None)) {
             kill_process_tree(self.pid());

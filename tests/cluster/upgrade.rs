@@ -297,7 +297,6 @@ impl Cluster {
     }
 
     /// Upgrades all nodes while clients send orders, and checks those. `beside` runs meanwhile.
-    #[expect(clippy::print_stdout, reason = "the test runner shows it on request")]
     fn upgrade_under_load<T: Send>(
         &mut self,
         end: fn(Node),

@@ -7,7 +7,7 @@ use crate::run::{Tally, has, root, succeeds};
 pub(crate) fn lint() -> anyhow::Result<Tally> {
     const NAME: &str = "eslint and tsc";
     if !has("npm") {
-        return Ok(Tally::skip(NAME, "no npm here; install npm"));
+        return Ok(Tally::skip(NAME, "no npm here; install Node.js 26"));
     }
 
     let npm = |arguments: &[&str]| {

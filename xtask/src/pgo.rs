@@ -69,7 +69,9 @@ pub(crate) fn build(
     let program = build_in(&target(), second, profile)?;
 
     let counted = Command::new(&tool).args(["show", "--function", CHECKED]).arg(merged).output()?;
-    let library = fs::read(newest_library(&program.with_file_name("deps"))?)?;
+    let library = fs::read(newest_library(
+        &program.with_file_name("build").join(CHECKED.replace('_', "-")),
+    )?)?;
     anyhow::ensure!(
         shares_function(&String::from_utf8(counted.stdout)?, &library),
         "the counts fit no function of the second build; --no-pgo builds without them"
@@ -77,13 +79,15 @@ pub(crate) fn build(
     Ok(program)
 }
 
-/// The last build of [`CHECKED`] in this folder.
+/// The last build of [`CHECKED`] in the folder of its package.
 fn newest_library(folder: &Path) -> anyhow::Result<PathBuf> {
     let is_library = |entry: &fs::DirEntry| {
         entry.file_name().to_string_lossy().starts_with(&format!("lib{CHECKED}-"))
             && entry.path().extension().is_some_and(|extension| extension == "rlib")
     };
-    let builds = fs::read_dir(folder)?.flatten().filter(is_library);
+    let outputs =
+        fs::read_dir(folder)?.flatten().flat_map(|it| fs::read_dir(it.path().join("out")));
+    let builds = outputs.flatten().flatten().filter(is_library);
     let newest = builds.max_by_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
     Ok(newest.with_context(|| format!("{} has no {CHECKED}", folder.display()))?.path())
 }

@@ -17,8 +17,8 @@ use super::server::find_program;
 /// The program of the package `bench/restate`.
 const RUST_HANDLERS: &str = "halfmoon-restate-handlers";
 const NODE_HANDLERS: &str = include_str!("restate.mjs");
-/// The oldest version of Node.js that runs Restate's library for handlers.
-const NODE_VERSION_MIN: u32 = 22;
+/// The oldest version of Node.js in which Restate's handlers are measured.
+const NODE_VERSION_MIN: u32 = 26;
 /// Starts the handlers (from `$2` on), and then executes the server (`$1`). The handlers end with the server.
 const SCRIPT: &str = r#"
 PATH="$PATH:/usr/sbin:/sbin" ip link set lo up || exit 1

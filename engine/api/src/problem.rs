@@ -172,11 +172,11 @@ impl From<Problem> for WrittenProblem {
 
 #[cfg(test)]
 impl schemars::JsonSchema for Problem {
-    fn schema_name() -> String {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
         "Problem".into()
     }
 
-    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::schema::Schema {
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
         WrittenProblem::json_schema(generator)
     }
 }

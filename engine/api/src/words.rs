@@ -65,11 +65,11 @@ macro_rules! words {
 
         #[cfg(test)]
         impl schemars::JsonSchema for $name {
-            fn schema_name() -> String {
-                stringify!($name).to_owned()
+            fn schema_name() -> std::borrow::Cow<'static, str> {
+                stringify!($name).into()
             }
 
-            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::schema::Schema {
+            fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
                 crate::tests::schema_of_words(concat!($($about),+), Self::KNOWN)
             }
         }

@@ -107,6 +107,6 @@ impl<O: Ops> Attempt<O> {
 /// The lineage of the run that follows the run `before` (N1). A root of a release without lineages gets
 /// one here. Its earlier names are in its journals or its history, and so stay.
 pub(crate) fn after_run(lineage: Lineage, before: RunId) -> Lineage {
-    let first_run = lineage.first_run.or(Some(before).filter(|_| !broken!(NamesFollowRun)));
+    let first_run = lineage.first_run.or((!broken!(NamesFollowRun)).then_some(before));
     Lineage { first_run, ..lineage }
 }

@@ -2,6 +2,10 @@
 //! memory.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+#[path = "../../../tests/cluster/built.rs"]
+#[expect(dead_code, reason = "the file is shared with other tests")]
+mod built;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -13,11 +17,6 @@ const EXAMPLE: &str = "../examples/c/counter.c";
 /// Compiles a program into `folder`. Returns its path.
 fn compile(source: &str, folder: &Path) -> PathBuf {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    // Cargo has built the library for this test, and put it into the same directory.
-    let test = std::env::current_exe().unwrap();
-    let library = test.parent().unwrap().join("libhalfmoon_c.a");
-    assert!(library.exists(), "cargo builds the library with its tests: {library:?}");
-
     let program = folder.join("program");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let status = Command::new(compiler)
@@ -26,7 +25,7 @@ fn compile(source: &str, folder: &Path) -> PathBuf {
         .arg("-I")
         .arg(package.join("include"))
         .arg(package.join(source))
-        .arg(library)
+        .arg(built::c_library())
         .args(["-lpthread", "-ldl", "-lm"])
         .status()
         .expect("a C compiler is there");

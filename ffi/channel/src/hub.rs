@@ -182,7 +182,7 @@ impl Hub {
     /// Counts one more parallel request. Returns `false` if there are as many as a worker may have.
     pub(crate) fn begin_parallel_request(&self) -> bool {
         let add_one = |count: usize| (count < PARALLEL_REQUESTS_MAX).then_some(count + 1);
-        self.parallel_requests.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok()
+        self.parallel_requests.try_update(Ordering::Relaxed, Ordering::Relaxed, add_one).is_ok()
     }
 
     pub(crate) fn end_parallel_request(&self) {

@@ -64,7 +64,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
             panic!("a value in the arena")
         };
         assert_eq!(value.arena_offset(), offset);
-        let is_right = value.chunks_exact(8).all(|chunk| chunk == round.to_ne_bytes());
+        let is_right = value.as_chunks::<8>().0.iter().all(|chunk| *chunk == round.to_ne_bytes());
         assert!(is_right && value.len() == MIB);
 
         offsets.push(offset);

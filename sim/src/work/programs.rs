@@ -467,10 +467,7 @@ pub(super) async fn run(
         ("settle", [counter]) => counters::settle(&caller, *counter).await?,
         ("peek", [counter, look]) => counters::peek(&caller, *counter, *look).await?,
         ("workflow", [first, second, table]) => workflow(&caller, *first, *second, *table).await?,
-        ("delegate", [counter]) => {
-            let root = caller.spawn("increment", &[*counter]).await?;
-            vec![(root >> 64) as i64, root as i64]
-        }
+        ("delegate", [counter]) => delegate(&caller, *counter).await?,
         ("sleeper" | FLAKY, [counter, table, ms]) => {
             waits::sleeper(&caller, *counter, *table, *ms).await?
         }
@@ -524,6 +521,11 @@ pub(super) async fn run(
         _ => return Err(Stopped::Failed(format!("no program is {name} of {input:?}"))),
     };
     Ok(encode(&reply))
+}
+
+async fn delegate(caller: &Caller, counter: u8) -> ProgramResult<Reply> {
+    let root = caller.spawn("increment", &[counter]).await?;
+    Ok(vec![(root >> 64) as i64, root as i64])
 }
 
 async fn hoard(caller: &Caller, ms: u8) -> ProgramResult<Reply> {

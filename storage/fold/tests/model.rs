@@ -838,7 +838,7 @@ fn a_result_is_kept_for_the_time_of_its_function_unless_its_key_is_freed() {
         let kept_for = Some(halfmoon_wire::payload::KeptFor { time_s, is_minimum });
         let lineage = Lineage { kept_for, ..Lineage::default() };
         let first = Init { lineage, ..init(1, Stored::Inline(vec![])) };
-        let repeated = Some(Init { keeps_result, ..first.clone() }).filter(|_| !keeps_result);
+        let repeated = (!keeps_result).then(|| Init { keeps_result, ..first.clone() });
         let (result, point, writes) = (Stored::Inline(vec![]), Default::default(), Vec::new());
         let end = Body::Finish { status: Status::Returned, result, point, writes, trail: None };
         let records = [entry(1, 1, Some(first), Body::Init), entry(2, 1, repeated, end)];

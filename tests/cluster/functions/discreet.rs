@@ -32,7 +32,6 @@ fn file(_: &mut Ctx, path: &[u8]) -> Result<Vec<u8>> {
 }
 
 /// Quotes a secret and a key in its lines, and in an error of the kind that the input names.
-#[expect(clippy::print_stdout, clippy::print_stderr, reason = "the engine has to mask these lines")]
 fn slip(ctx: &mut Ctx, way: &[u8]) -> Result<Vec<u8>> {
     let secret = ctx.secret("pay")?.text()?.to_owned();
     let in_address = secret.replace(' ', "+").replace('"', "%22").replace('ö', "%C3%B6");

@@ -1,5 +1,4 @@
 //! Functions that log, print, fail and wait, for the tests that look into calls.
-#![expect(clippy::print_stdout, reason = "the engine has to keep what a function prints")]
 
 use std::path::Path;
 use std::time::Duration;

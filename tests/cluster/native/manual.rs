@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{STRICT, has_programs, in_tree, library, succeed};
+use super::{STRICT, c_library, has_programs, in_tree, succeed};
 use crate::support::Scratch;
 
 /// For each language, the name of its blocks and files, its compiler, and its standard.
@@ -67,7 +67,7 @@ fn check(page: &Path, [language, compiler, standard]: [&str; 3]) -> bool {
     succeed(
         compile()
             .args(files)
-            .arg(library())
+            .arg(c_library())
             .args(["-s", "-lm", "-lpthread", "-ldl", "-o"])
             .arg(&test),
     );

@@ -2,7 +2,6 @@
 //! commands `chaos`, `power`, `full`, `rdma`, `monitoring` and `hosts`.
 
 #![forbid(unsafe_code)]
-#![expect(clippy::print_stdout, reason = "a command line tool")]
 
 mod chaos;
 mod cluster;

@@ -7,7 +7,6 @@
 //! The cases follow from `PROPTEST_RNG_SEED`. `HALFMOON_FUZZ_SECONDS` lets each test go on for that long.
 
 #![forbid(unsafe_code)]
-#![expect(clippy::print_stderr, reason = "only tests use this package")]
 
 mod mutate;
 

@@ -182,7 +182,7 @@ fn replace_bytes(word: &AtomicU64, first: usize, bytes: &[u8]) {
         new[first..first + bytes.len()].copy_from_slice(bytes);
         Some(u64::from_ne_bytes(new))
     };
-    word.fetch_update(Ordering::AcqRel, Ordering::Acquire, replace)
+    word.try_update(Ordering::AcqRel, Ordering::Acquire, replace)
         .expect("the closure always gives a value");
 }
 

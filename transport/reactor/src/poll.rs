@@ -80,7 +80,7 @@ impl Poll {
     /// Waits until a descriptor is ready, for at most this long. Notes all that are.
     fn wait_for_descriptors(&mut self, at_most: Duration) -> io::Result<()> {
         let timeout = Timespec::try_from(at_most).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let mut descriptors = SmallVec::<[PollFd<'_>; INLINE_DESCRIPTORS]>::new();
+        let mut descriptors = SmallVec::<PollFd<'_>, INLINE_DESCRIPTORS>::new();
         descriptors.extend(self.waiting.iter().map(|waiting| waits_for(&waiting.op)));
 
         let count = match poll(&mut descriptors, Some(&timeout)) {

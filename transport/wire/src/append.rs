@@ -220,7 +220,7 @@ impl<'a> AppendView<'a> {
 
     /// The conditions, in the order in which they are judged.
     pub fn conditions(&self) -> impl ExactSizeIterator<Item = Condition> + use<'a> {
-        self.conditions.chunks_exact(CONDITION_BYTES).map(|entry| {
+        self.conditions.as_chunks::<CONDITION_BYTES>().0.iter().map(|entry| {
             let (tag, value) = (Tag(word(entry, 1)), word(entry, 1 + TAG_BYTES));
             match entry.first() {
                 Some(&LENGTH) => Condition::Length { tag, length: value },
@@ -233,7 +233,7 @@ impl<'a> AppendView<'a> {
 
     /// The tags that the record gets.
     pub fn tags(&self) -> impl ExactSizeIterator<Item = Tag> + use<'a> {
-        self.tags.chunks_exact(TAG_BYTES).map(|entry| Tag(word(entry, 0)))
+        self.tags.as_chunks::<TAG_BYTES>().0.iter().map(|entry| Tag(word(entry, 0)))
     }
 }
 

@@ -290,9 +290,9 @@ impl<'a> RecordRef<'a> {
     /// The record's tags, and its place in each.
     pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPlace> + Clone + use<'a> {
         let end = RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPlace>();
-        self.bytes[RECORD_HEADER_BYTES..end]
-            .chunks_exact(size_of::<TagPlace>())
-            .map(bytemuck::pod_read_unaligned)
+        let (tags, _) =
+            self.bytes[RECORD_HEADER_BYTES..end].as_chunks::<{ size_of::<TagPlace>() }>();
+        tags.iter().map(|tag| bytemuck::pod_read_unaligned(tag))
     }
 
     /// The payload.

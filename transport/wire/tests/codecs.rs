@@ -83,7 +83,8 @@ fn samples() -> Vec<Message<'static>> {
     let history = vec![start(1, 1), start(4, 9)];
 
     let mut samples =
-        [read_samples(), state_samples(), refill_samples(), vec![range_sample()]].concat();
+        [read_samples(), state_samples(), bases_samples(), refill_samples(), vec![range_sample()]]
+            .concat();
     samples.extend([
         Message::Append {
             epoch: Epoch(2),
@@ -248,16 +249,6 @@ fn state_samples() -> Vec<Message<'static>> {
         state(StateRequest::GetBase { object, min_folded: SeqNum(2), cursor: SeqNum(6), landing }),
         state(StateRequest::GetResult { root: InstanceId(9), min_folded: SeqNum(2), landing }),
         answer(StateReply::TooOld),
-        state(StateRequest::GetBases {
-            table: "t",
-            keys: &[1, 0, 0, 0, 1, 0, 0, 0, 7],
-            min_folded: SeqNum(2),
-            cursor: SeqNum(6),
-        }),
-        answer(StateReply::Bases(vec![
-            ShortBase::Absent,
-            ShortBase::Present(SeqNum(4), Some(b"v")),
-        ])),
         answer(StateReply::StoredBase(SeqNum(4), Stored::Large(ValueId(5)))),
         state(StateRequest::PutBinary {
             hash: [3; 32],
@@ -298,6 +289,24 @@ fn state_samples() -> Vec<Message<'static>> {
             folded: SeqNum(4),
         }),
         answer(StateReply::Failed("disk full")),
+    ]
+}
+
+/// The request for many objects at once, and its answer.
+fn bases_samples() -> Vec<Message<'static>> {
+    let state = |request| Message::State { token: 3, epoch: Epoch(9), request };
+    let answer = |reply| Message::StateAnswer { token: 3, reply };
+    vec![
+        state(StateRequest::GetBases {
+            table: "t",
+            keys: &[1, 0, 0, 0, 1, 0, 0, 0, 7],
+            min_folded: SeqNum(2),
+            cursor: SeqNum(6),
+        }),
+        answer(StateReply::Bases(vec![
+            ShortBase::Absent,
+            ShortBase::Present(SeqNum(4), Some(b"v")),
+        ])),
     ]
 }
 

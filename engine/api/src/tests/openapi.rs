@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use schemars::r#gen::SchemaSettings;
-use schemars::schema::Schema;
-use schemars::{JsonSchema, SchemaGenerator};
+use schemars::generate::SchemaSettings;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use crate::ErrorCode::{
@@ -57,12 +56,11 @@ const OF_CALLS: &[ErrorCode] = &[
 pub(crate) fn schema_of_words(about: &str, known: &[(&str, &str)]) -> Schema {
     let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
     let list: String = known.iter().map(|(word, means)| format!("\n- `{word}`:{means}")).collect();
-    let schema = json!({
+    schemars::json_schema!({
         "description": format!("{}\n{list}", about.trim()),
         "type": "string",
         "examples": words,
-    });
-    serde_json::from_value(schema).unwrap()
+    })
 }
 
 /// The description of one request, while it is put together.
@@ -683,7 +681,7 @@ fn add_engine(document: &mut Document) {
 
 fn generate() -> Value {
     let settings = SchemaSettings::draft2019_09()
-        .with(|settings| settings.definitions_path = "#/components/schemas/".to_owned());
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut document = Document { schemas: settings.into_generator(), paths: json!({}) };
     add_calls(&mut document);
     add_promises(&mut document);

@@ -119,14 +119,14 @@ impl SharedLog {
     }
 
     /// The records that are folded.
-    fn folded(&self) -> impl Iterator<Item = RecordRef<'_>> {
+    fn folded(&self) -> impl DoubleEndedIterator<Item = RecordRef<'_>> {
         let folded = usize::try_from(self.safe_point.saturating_sub(1)).unwrap();
         let records = self.records.iter().take(folded);
         records.map(|record| RecordRef::parse(&record.bytes).unwrap())
     }
 
     /// The folded records that have this tag, each with its position and its decoded payload.
-    fn entries(&self, tag: Tag) -> impl Iterator<Item = (SeqNum, payload::Entry)> {
+    fn entries(&self, tag: Tag) -> impl DoubleEndedIterator<Item = (SeqNum, payload::Entry)> {
         let tagged = self.folded().filter(move |record| record.tags().any(|at| at.tag() == tag));
         tagged.filter_map(|record| {
             Some((record.seq(), payload::Entry::decode(record.payload()).ok()?))
@@ -158,15 +158,11 @@ impl SharedLog {
             return last.map(|last| (last, Some(payload::Stored::Inline(all))));
         }
 
-        let mut last = None;
-        for (seq, entry) in self.entries(tag::object(wanted.table, wanted.key)) {
-            for (object, value) in entry.writes() {
-                if object.table == wanted.table && object.key == wanted.key {
-                    last = Some((seq, value.cloned()));
-                }
-            }
-        }
-        last
+        self.entries(tag::object(wanted.table, wanted.key)).rev().find_map(|(seq, entry)| {
+            let own =
+                entry.writes().filter(|(it, _)| it.table == wanted.table && it.key == wanted.key);
+            own.last().map(|(_, value)| (seq, value.cloned()))
+        })
     }
 
     /// The roots of which something is kept.

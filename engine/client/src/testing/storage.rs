@@ -368,6 +368,27 @@ impl Storage {
         }
     }
 
+    fn answer_with_bases(
+        &mut self,
+        lane: LaneId,
+        token: u64,
+        (table, keys): (&str, &[u8]),
+        cursor: SeqNum,
+    ) {
+        let keys = many::decode_keys(keys).unwrap_or_default().into_iter();
+        let bases =
+            Vec::from_iter(keys.map(|key| self.log.borrow().base(ObjectKey { table, key })));
+        let folded_upto = SeqNum(self.log.borrow().safe_point.saturating_sub(1));
+        let short = bases.iter().map(|base| match base {
+            None if folded_upto <= cursor => ShortBase::Absent,
+            Some((seq, Some(payload::Stored::Inline(value)))) if *seq <= cursor => {
+                ShortBase::Present(*seq, Some(&value[..]))
+            }
+            _ => ShortBase::Other,
+        });
+        self.answer(lane, token, StateReply::Bases(short.collect()));
+    }
+
     /// Answers a request for what the log says up to the safe point. A real node has folded that into its
     /// state store.
     fn answer_from_folded(&mut self, lane: LaneId, token: u64, request: StateRequest<'_>) {
@@ -406,19 +427,7 @@ impl Storage {
                 });
             }
             StateRequest::GetBases { table, keys, cursor, .. } => {
-                let keys = many::decode_keys(keys).unwrap_or_default().into_iter();
-                let bases = Vec::from_iter(
-                    keys.map(|key| self.log.borrow().base(ObjectKey { table, key })),
-                );
-                let folded_upto = SeqNum(self.log.borrow().safe_point.saturating_sub(1));
-                let short = bases.iter().map(|base| match base {
-                    None if folded_upto <= cursor => ShortBase::Absent,
-                    Some((seq, Some(payload::Stored::Inline(value)))) if *seq <= cursor => {
-                        ShortBase::Present(*seq, Some(&value[..]))
-                    }
-                    _ => ShortBase::Other,
-                });
-                self.answer(lane, token, StateReply::Bases(short.collect()));
+                self.answer_with_bases(lane, token, (table, keys), cursor);
             }
             StateRequest::ListRange { from, end, .. } => {
                 let exists = |(table, key): &Object| {

@@ -91,7 +91,7 @@ fn encode(seen: u32, observed: &[Observed]) -> TestValue {
 /// The parts of a result that [`encode`] has made.
 fn decode(value: &TestValue) -> (u32, Vec<Observed>) {
     let (seen, rest) = value.bytes.split_at(value.bytes.len().min(4));
-    let one = |bytes: &[u8]| Observed {
+    let one = |bytes: &[u8; 8]| Observed {
         function: bytes[0],
         op: bytes[1],
         object: bytes[2],
@@ -99,7 +99,7 @@ fn decode(value: &TestValue) -> (u32, Vec<Observed>) {
         value: u32::from_le_bytes([bytes[4], bytes[5], bytes[6], bytes[7]]),
     };
     let seen = seen.first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
-    (seen, rest.chunks_exact(8).map(one).collect())
+    (seen, rest.as_chunks().0.iter().map(one).collect())
 }
 
 /// The input that the client sends for this attempt of a root.

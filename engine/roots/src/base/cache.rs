@@ -30,9 +30,6 @@ pub(crate) use stored::{Landing, StoredValues};
 const PARTS: usize = 8;
 /// The memory that an entry takes besides its key and its value, in bytes.
 const OVERHEAD_BYTES: usize = 320;
-/// The size of an entry on average, in bytes. It says how many evicted keys a part remembers.
-const USUAL_BYTES: usize = 2048;
-
 /// The values that were read most, up to a number of bytes.
 pub(crate) struct Cache {
     parts: [RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>>; PARTS],
@@ -69,8 +66,8 @@ impl Cache {
     pub(crate) fn new(bytes: usize) -> Self {
         let part_bytes = bytes / PARTS;
         let part = |_| {
-            let (items, lifecycle) = (part_bytes / USUAL_BYTES, DefaultLifecycle::default());
-            unsync::Cache::with(items, part_bytes as u64, Weigher, FxBuildHasher, lifecycle).into()
+            let lifecycle = DefaultLifecycle::default();
+            unsync::Cache::with(part_bytes as u64, Weigher, FxBuildHasher, lifecycle).into()
         };
         let stored = StoredValues::new(bytes);
         Self { parts: std::array::from_fn(part), value_bytes_max: part_bytes / 2, stored }

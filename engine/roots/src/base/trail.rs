@@ -97,7 +97,7 @@ pub(crate) struct Outcome {
 #[derive(Default)]
 pub(crate) struct Detail {
     /// Most are a table and a short key.
-    bytes: SmallVec<[u8; 32]>,
+    bytes: SmallVec<u8, 32>,
     is_cut: bool,
 }
 
@@ -313,7 +313,7 @@ impl Detail {
         self.bytes.reserve(room.min(wanted));
         for part in parts {
             let room = DETAIL_MAX_BYTES - self.bytes.len();
-            self.bytes.extend_from_slice(&part[..part.len().min(room)]);
+            self.bytes.extend(&part[..part.len().min(room)]);
         }
     }
 

@@ -101,7 +101,7 @@ pub(super) struct RunningInvocation {
     /// Messages that the session has not taken yet.
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
-    unanswered: SmallVec<[u64; 4]>,
+    unanswered: SmallVec<u64, 4>,
     /// An operation that is done, and whose answer leaves with that to the commit behind it.
     done_before_commit: Option<u64>,
     /// The number of lines that the function has logged since it has last begun a run of a transaction.

@@ -313,8 +313,8 @@ impl Journal {
         let mut bytes = [0; 32];
         let [low, high] = bytemuck::cast::<u128, [u64; 2]>(instance);
         let seed = mix(low ^ mix(high ^ round) ^ mix(self.draws));
-        for (chunk, index) in bytes.chunks_exact_mut(8).zip(1_u64..) {
-            chunk.copy_from_slice(&mix(seed ^ index).to_le_bytes());
+        for (chunk, index) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(1_u64..) {
+            *chunk = mix(seed ^ index).to_le_bytes();
         }
         self.draws += 1;
         OwnedOutcome::Draw(bytes)

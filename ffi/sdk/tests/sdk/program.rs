@@ -2,15 +2,18 @@
 //! engine.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+#[path = "../../../../tests/cluster/built.rs"]
+#[expect(dead_code, reason = "the file is shared with other tests")]
+mod built;
+
 use std::path::PathBuf;
 use std::process::Command;
 
 use halfmoon::testing::{Ended, FakeEngine, ProcessLaunch};
 
-/// The path of the example program. Cargo has built it into a folder near this test.
+/// The path of the example program.
 fn counter() -> PathBuf {
-    let test = std::env::current_exe().unwrap();
-    let program = test.parent().unwrap().parent().unwrap().join("examples/counter");
+    let program = built::example("counter");
     assert!(program.exists(), "cargo builds the examples with the tests: {program:?}");
     program
 }

@@ -152,7 +152,7 @@ impl Cluster {
             Request::FindStorageNode(storage) => {
                 let index = STORAGE.iter().position(|id| *id == storage).unwrap();
                 let address = self.storage[index].address.clone();
-                let answer = Some(&*address).filter(|_| self.cut_off != Some(node));
+                let answer = (self.cut_off != Some(node)).then_some(&*address);
                 self.role(node).note_storage_address(now, storage, answer);
             }
             Request::FindActiveSequencer if self.store.is_slow => self.store.waiting.push(node),

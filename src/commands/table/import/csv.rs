@@ -9,7 +9,7 @@ use super::text::Text;
 use crate::cli::objects::FileLayout;
 
 /// What may stand between cells. The first row decides.
-const DELIMITERS: [u8; 4] = [b'|', b',', b';', b'\t'];
+const DELIMITERS: [u8; 4] = *b"|,;\t";
 /// A message quotes at most this many characters of the file.
 const QUOTED_MAX: usize = 200;
 

@@ -17,6 +17,7 @@ use object_store::client::{
 };
 use object_store::{ClientConfigKey, ClientOptions};
 use reqwest::{Certificate, NoProxy, Proxy};
+use rustls::RootCertStore;
 use tokio::time::{Instant, Sleep};
 
 use super::settings::is_true;
@@ -79,28 +80,37 @@ impl Connector {
                 .map_err(|_| format!("{text:?} is not a time, like 90s"))
         };
 
+        // reqwest takes its algorithms from the process, and the first client installs them.
+        drop(Arc::unwrap_or_clone(halfmoon_tls::provider()).install_default());
         let own_name = concat!("halfmoon/", env!("CARGO_PKG_VERSION"));
         let mut builder = reqwest::Client::builder()
             .user_agent(option(ClientConfigKey::UserAgent).as_deref().unwrap_or(own_name))
             .http1_only()
             .https_only(!is_set(ClientConfigKey::AllowHttp))
-            .danger_accept_invalid_certs(is_set(ClientConfigKey::AllowInvalidCertificates))
+            .tls_certs_only(public_authorities().chain(self.authorities.iter().cloned()))
+            .tls_danger_accept_invalid_certs(is_set(ClientConfigKey::AllowInvalidCertificates))
             .connect_timeout(time(ClientConfigKey::ConnectTimeout)?)
             .tcp_user_timeout(None);
-        for authority in &self.authorities {
-            builder = builder.add_root_certificate(authority.clone());
-        }
         if let Some(address) = option(ClientConfigKey::ProxyUrl) {
             let excluded = option(ClientConfigKey::ProxyExcludes).unwrap_or_default();
             builder = builder.proxy(Proxy::all(address)?.no_proxy(NoProxy::from_string(&excluded)));
         }
         if let Some(pem) = option(ClientConfigKey::ProxyCaCertificate) {
-            builder = builder.add_root_certificate(Certificate::from_pem(pem.as_bytes())?);
+            builder = builder.tls_certs_merge([Certificate::from_pem(pem.as_bytes())?]);
         }
 
         let stall = time(ClientConfigKey::Timeout)?;
         Ok(Client { http: builder.build()?, stall, line: Arc::clone(&self.line) })
     }
+}
+
+/// The public authorities that this machine knows, but for those that are too old to be read. With its own
+/// list, reqwest would refuse even plain HTTP on a machine that has none.
+fn public_authorities() -> impl Iterator<Item = Certificate> {
+    let known = rustls_native_certs::load_native_certs().certs.into_iter();
+    known
+        .filter(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok())
+        .filter_map(|certificate| Certificate::from_der(&certificate).ok())
 }
 
 /// An HTTP client.

@@ -16,7 +16,7 @@ impl StateCopy {
 
     /// Notes a value that this node has durably. Engines write to it while it copies.
     pub(crate) fn note_own_value(&mut self, own: Pair) {
-        self.own_value = Some(own).filter(|_| !broken!(OwnValueFillsNoHole));
+        self.own_value = (!broken!(OwnValueFillsNoHole)).then_some(own);
     }
 
     /// How far the log is folded into the next key. `None` if a hole keeps that key from being merged.

@@ -28,7 +28,7 @@ fn assert_done(reply: &StateReply<'_>) {
 /// Writes a cell. The cursor decides how long the value is, and whether the cell is deleted.
 fn put_cell(engine: &mut Peer, node: &mut Node, key: u8, cursor: u64) {
     let value = vec![key; cursor as usize % 5 * 100];
-    let value = Some(ValueSource::Inline(&value)).filter(|_| !cursor.is_multiple_of(7));
+    let value = (!cursor.is_multiple_of(7)).then_some(ValueSource::Inline(&value));
     let request = StateRequest::PutCell {
         object: object(std::slice::from_ref(&key)),
         rank: rank(cursor),

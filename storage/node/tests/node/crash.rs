@@ -60,7 +60,7 @@ fn a_crash_at_any_point_of_a_fold_or_a_trim_loses_nothing() {
 
     for round in 0..8u8 {
         for key in 0..60u8 {
-            let value = Some(vec![round; 6000]).filter(|_| !(round ^ key).is_multiple_of(5));
+            let value = (!(round ^ key).is_multiple_of(5)).then(|| vec![round; 6000]);
             sequencer.write(&object(key), value.clone().map(Stored::Inline));
             values.insert(key, value);
         }

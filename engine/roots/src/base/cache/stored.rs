@@ -16,9 +16,6 @@ use tokio::sync::Mutex;
 
 use super::OVERHEAD_BYTES;
 
-/// The size of an entry on average, in bytes.
-const USUAL_BYTES: usize = 64 * 1024;
-
 /// So many objects can be fetched at once, at best.
 const TURNS: usize = 256;
 
@@ -51,8 +48,8 @@ struct Weigher;
 
 impl StoredValues {
     pub(super) fn new(bytes: usize) -> Self {
-        let (items, lifecycle) = (bytes / USUAL_BYTES, DefaultLifecycle::default());
-        let entries = unsync::Cache::with(items, bytes as u64, Weigher, FxBuildHasher, lifecycle);
+        let lifecycle = DefaultLifecycle::default();
+        let entries = unsync::Cache::with(bytes as u64, Weigher, FxBuildHasher, lifecycle);
         let turns = (0..TURNS).map(|_| Mutex::new(())).collect();
         Self { entries: entries.into(), value_bytes_max: bytes / 2, turns }
     }

@@ -64,7 +64,7 @@ async fn tend_store(base: Rc<Base>, first: Rc<Claim>) {
     let (link, stores) = (base.stores.link(&first), &base.stores);
     let mut tended = BTreeMap::<String, Rc<Tended>>::new();
     let places = Rc::new(Semaphore::new(TABLES_AT_ONCE));
-    for round in 0_u64.. {
+    for round in 0..=u64::MAX {
         // The pauses differ, so that one engine is the first to export.
         let every_ns = stores.parts.tend_every_ns;
         base.executor.sleep(every_ns / 2 + base.random.draw() as u64 % every_ns).await;

@@ -229,7 +229,7 @@ impl Merges {
         let shared = self.embedded.room.clone();
         let claim_if = |is_allowed: &dyn Fn(u64) -> bool| {
             let claim = |claimed| is_allowed(claimed).then_some(claimed + bytes);
-            shared.claimed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
+            shared.claimed.try_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
         };
 
         // Half of the room is left to the writes that come meanwhile. They need the merges of level 0.

@@ -6,7 +6,7 @@ mod backlog;
 mod bank;
 mod calendar;
 mod order;
-#[expect(dead_code, clippy::unwrap_used, reason = "the file is shared with other tests")]
+#[expect(dead_code, reason = "the file is shared with other tests")]
 #[path = "../../../../../ffi/postgres/src/tests/server.rs"]
 mod postgres;
 mod provider;

@@ -46,5 +46,5 @@ pub(super) fn deliver(
         })
     });
     let calls = calls.with_context(|| format!("the event of {order} is not taken"))?;
-    Ok(Some(calls).filter(|_| began.elapsed() < KEY_LASTS))
+    Ok((began.elapsed() < KEY_LASTS).then_some(calls))
 }

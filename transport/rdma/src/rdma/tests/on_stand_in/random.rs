@@ -244,7 +244,7 @@ impl World {
     fn add_region(&mut self, side: usize, lane: usize, len: usize) -> usize {
         let memory = Arc::new(HeapMemory::new(len.max(1 << self.rng.u8(16..=21))));
         let state = &self.expected.lanes[lane];
-        let only_for = Some(lane).filter(|_| self.rng.bool() && state.ending.is_none());
+        let only_for = (self.rng.bool() && state.ending.is_none()).then_some(lane);
         let access = only_for.map_or(Access::Any, |_| Access::Lane(state.ids[side]));
         let id = self.machines[side].endpoint.expose(memory.clone(), access).unwrap();
         self.expected.regions.push(Region::new(side, only_for, id, memory));
