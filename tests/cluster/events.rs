@@ -39,7 +39,7 @@ fn each_event_counts_once_in_the_longest_record_in_batches_that_overlap_and_afte
     dev.deploy(&example("events"));
     assert_eq!(count(&dev, &[0..EVENTS_MAX, 0..1]), EVENTS_MAX as u64);
     let refused = block_on(dev.invoke("count", &events(20_000..30_000), None)).unwrap();
-    assert!(text(&refused.body).contains("may write 10000 objects"), "{}", text(&refused.body));
+    assert!(text(&refused.body).contains("may read 10000 objects"), "{}", text(&refused.body));
 
     dev.kill_everything();
     let dev = Dev::start_with(&data, &options);

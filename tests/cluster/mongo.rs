@@ -1,7 +1,5 @@
 //! External tables on a cluster, with real servers of MongoDB. `cargo xtask mongodb` runs these tests.
 
-#![expect(clippy::print_stdout, reason = "the long runs report their counts")]
-
 #[path = "../../engine/node/src/stores/mongo/tests/servers.rs"]
 #[expect(dead_code, reason = "the tests of the store use the rest")]
 mod servers;

@@ -182,7 +182,7 @@ fn a_rollback_brings_back_the_variables_of_the_same_binary() {
 
     dev.kill_everything();
     let dev = Dev::start(&data);
-    assert!(run(&dev, &["rollback"]).contains("PROXY="));
+    assert!(run(&dev, &["rollback"]).contains("with the variable PROXY"));
     assert_eq!(value(&dev, "PROXY").trim(), "a=1&b c");
 
     let with_one = ["deploy", &example("hooks"), "--env", "PROXY=third"];

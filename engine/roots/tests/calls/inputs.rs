@@ -126,6 +126,7 @@ fn another_input_parks_the_call_until_a_person_accepts_it() {
             let why = payroll.resume(Choice::Current, &["e1", "e2"]).unwrap_err();
             let verb = if kind.is_some() { "calls" } else { "spawns" };
             assert!(why.contains(&format!("number 1, f {verb} pay with `e1`")), "{why}");
+            assert!(why.contains("has given another input"), "{why}");
             payroll.resume(Choice::Current, &[]).unwrap_err();
 
             let end = payroll.resume(Choice::CurrentWithOtherInputs, &["E2", "e1"]);
