@@ -161,11 +161,15 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     halfmoon_wire::broken::set(rule);
     halfmoon_protocol::broken::set(protocol);
     let seeds = first..first.saturating_add(seeds.unwrap_or(SEEDS_MAX));
-    // Few seeds draw this scenario by themselves, and few of those draw a certain trouble.
-    let needs_lasting = rule.is_some_and(|rule| UNDER_LASTING_FAULTS.contains(&rule));
-    for seed in if needs_lasting { seeds.collect() } else { likeliest_first(seeds, rule) } {
+    // Few seeds draw these scenarios by themselves, and few of those draw a certain trouble.
+    let needed = match rule {
+        Some(rule) if UNDER_LASTING_FAULTS.contains(&rule) => Some(Scenario::Lasting),
+        Some("OutsideSkipsTurn") => Some(Scenario::Contention),
+        _ => None,
+    };
+    for seed in if needed.is_some() { seeds.collect() } else { likeliest_first(seeds, rule) } {
         println!("seed {seed}");
-        let outcome = if needs_lasting { run_scenario(Scenario::Lasting, seed) } else { run(seed) };
+        let outcome = needed.map_or_else(|| run(seed), |scenario| run_scenario(scenario, seed));
         if let Some(violation) = outcome.violation {
             println!("found by seed {seed}: {violation}");
             return ExitCode::FAILURE;

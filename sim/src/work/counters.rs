@@ -122,6 +122,8 @@ pub(super) async fn settle(caller: &Caller, number: u8) -> ProgramResult<Reply> 
     let body = async || {
         caller.read(SHARED, b"tax").await?;
         let batch = caller.read(SHARED, BATCH).await?.unwrap_or_default();
+        // The next batch is opened sooner than this.
+        caller.sleep(3 * MILLI).await;
         for entry in 0..80 {
             caller.read(SHARED, &[b"e", &batch[..], &[entry]].concat()).await?;
         }
