@@ -6,6 +6,10 @@ use procfs::FromBufRead;
 use procfs::process::{self, Process, SmapsRollup, StatFlags, Status};
 use rustix::process::Pid;
 
+/// The unit of times in `/proc`, on all architectures that Halfmoon runs on. Asking `procfs` for it would
+/// crash an engine under valgrind.
+const TICK_MS: u64 = 10;
+
 /// The fields of a file `stat` that an engine needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stat {
@@ -55,7 +59,7 @@ impl From<process::Stat> for Stat {
             parent: stat.ppid,
             group: stat.pgrp,
             is_only_forked: stat.flags & StatFlags::PF_FORKNOEXEC.bits() != 0,
-            processor_time: Duration::from_millis(ticks * 1000 / procfs::ticks_per_second()),
+            processor_time: Duration::from_millis(ticks * TICK_MS),
             start: stat.starttime,
             memory_sizes: [stat.vsize, stat.rss],
         }
