@@ -22,7 +22,16 @@ const OBJECTS: u64 = 100;
 /// How long the cluster is left idle.
 const IDLE_FOR: Duration = Duration::from_secs(4);
 /// The functions that allocate: those of mimalloc in nodes, and those of the C library in a worker.
-const ALLOCATORS: [&str; 4] = ["mi_malloc_aligned", "mi_zalloc_aligned", "malloc", "calloc"];
+const ALLOCATORS: [&str; 8] = [
+    "mi_malloc",
+    "mi_malloc_aligned",
+    "mi_wmalloc_small",
+    "mi_zalloc",
+    "mi_zalloc_aligned",
+    "mi_wzalloc_small",
+    "malloc",
+    "calloc",
+];
 /// No thread polls, and no node that valgrind slows down is taken for dead.
 const SETTINGS: [&str; 5] = [
     "env",
