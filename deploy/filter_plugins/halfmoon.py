@@ -124,7 +124,7 @@ def certificates(text: str) -> list[str]:
 
 
 def rdma_variables(settings: dict[str, Any]) -> list[str]:
-    """The settings of RDMA as variables of the environment. Earlier releases ignore those they do not know."""
+    """The settings of RDMA as variables of the environment."""
     return [f"HALFMOON_{name.upper()}={value}" for name, value in settings.items() if name.startswith("rdma_")]
 
 

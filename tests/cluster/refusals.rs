@@ -14,6 +14,8 @@ use halfmoon_tls::{Authority, CertificateRequest, Certificates, Name};
 use halfmoon_transport::{Endpoint, EndpointOptions, Event};
 use halfmoon_wire::{Hello, Incarnation, NodeId, Role};
 use hyper::Method;
+use procfs::net::TcpState;
+use procfs::process::FDTarget;
 use serde_json::{Value, json};
 
 use crate::manual_cluster::{ADDRESSES, ManualCluster, NODES, Node};
@@ -59,31 +61,13 @@ fn ports(node: &Node) -> Vec<Port> {
 
 /// The addresses on which a process listens.
 fn listening_addresses(pid: u32) -> Vec<SocketAddr> {
-    // The files of the process. A socket has a name such as `socket:[4711]`.
-    let files: BTreeSet<String> = std::fs::read_dir(format!("/proc/{pid}/fd"))
-        .unwrap()
-        .filter_map(|file| Some(std::fs::read_link(file.ok()?.path()).ok()?.to_str()?.to_owned()))
-        .collect();
-
-    let mut addresses = Vec::new();
-    for table in ["net/tcp", "net/tcp6"] {
-        let table = std::fs::read_to_string(format!("/proc/{pid}/{table}")).unwrap();
-        for line in table.lines().skip(1) {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let (address, state, inode) = (fields[1], fields[3], fields[9]);
-            const LISTENS: &str = "0A";
-            if state != LISTENS || !files.contains(&format!("socket:[{inode}]")) {
-                continue;
-            }
-
-            let (ip, port) = address.split_once(':').unwrap();
-            let ip =
-                u32::from_str_radix(ip, 16).unwrap_or_else(|_| panic!("an IPv6 address: {line}"));
-            let port = u16::from_str_radix(port, 16).unwrap();
-            addresses.push(SocketAddr::from((ip.to_ne_bytes(), port)));
-        }
-    }
-    addresses
+    let process = procfs::process::Process::new(pid.cast_signed()).unwrap();
+    let files = Vec::from_iter(process.fd().unwrap().flatten().map(|file| file.target));
+    let is_own =
+        |inode| files.iter().any(|it| matches!(it, FDTarget::Socket(own) if *own == inode));
+    let sockets = process.tcp().unwrap().into_iter().chain(process.tcp6().unwrap());
+    let listening = sockets.filter(|it| it.state == TcpState::Listen && is_own(it.inode));
+    listening.map(|socket| socket.local_address).collect()
 }
 
 /// Dials a port with this certificate and greeting. Waits until the node refuses the lane, and returns the

@@ -38,11 +38,10 @@ pub fn in_directory(directory: &Path) -> anyhow::Result<PathBuf> {
 fn make(directory: &Path, path: &Path) -> io::Result<()> {
     let mut key = [0; 32];
     File::open("/dev/urandom")?.read_exact(&mut key)?;
-    let digits: String = key.iter().map(|byte| format!("{byte:02x}")).collect();
 
     let unfinished = path.with_extension("new");
     let mut file = private::file().truncate(true).open(&unfinished)?;
-    writeln!(file, "{digits}")?;
+    writeln!(file, "{}", hex::encode(key))?;
     file.sync_all()?;
     fs::rename(unfinished, path)?;
     File::open(directory)?.sync_all()

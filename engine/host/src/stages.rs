@@ -98,8 +98,7 @@ impl Stages {
         };
         let mut stages = Self { total_us: find(TOTAL)?, ..Self::default() };
         for stage in Stage::ALL {
-            // Earlier releases lack this stage.
-            stages[stage] = find(stage.name()).or((stage == Stage::Contention).then_some(0))?;
+            stages[stage] = find(stage.name())?;
         }
         Some(stages)
     }

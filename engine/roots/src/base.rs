@@ -171,7 +171,7 @@ pub struct Parts {
     /// [`PIECE_BYTES`](halfmoon_wire::limits::PIECE_BYTES).
     pub piece_bytes: usize,
     /// Values with more bytes than this are not put into records. Usually
-    /// [`INLINE_MAX_BYTES`](halfmoon_wire::limits::INLINE_MAX_BYTES).  The simulator lowers it.
+    /// [`INLINE_MAX_BYTES`](halfmoon_wire::limits::INLINE_MAX_BYTES). The simulator lowers it.
     pub inline_max_bytes: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,

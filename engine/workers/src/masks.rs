@@ -215,7 +215,7 @@ fn patterns_of(secret: &[u8]) -> Vec<Vec<u8>> {
     let mut patterns = Vec::from_iter(plain.map(<[u8]>::to_vec));
 
     if (DISTINCT_BYTES..=ENCODED_MAX_BYTES).contains(&secret.len()) {
-        let in_hex = Vec::from_iter(secret.iter().map(|byte| format!("{byte:02x}"))).concat();
+        let in_hex = hex::encode(secret);
         let as_list = format!("{secret:?}");
         patterns.extend([in_hex.into(), as_list.trim_matches(['[', ']']).into()]);
         // Other bytes may come first, as in `user:password`. They decide where the groups of three begin.

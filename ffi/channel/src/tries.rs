@@ -90,8 +90,8 @@ pub fn given_up(name: Option<&[u8]>, last_error: Option<&str>) -> String {
     // A traceback has its cause at the end.
     let error = last_error.unwrap_or("its last try has had no result");
     let room = TEXT_MAX_BYTES - ErrorKind::SUFFIX_MAX_BYTES - beginning.len();
-    let end = (error.len().saturating_sub(room)..=error.len()).find_map(|from| error.get(from..));
-    ErrorKind::InDoubt.mark_text(&(beginning + end.unwrap_or_default()))
+    let end = &error[error.ceil_char_boundary(error.len().saturating_sub(room))..];
+    ErrorKind::InDoubt.mark_text(&(beginning + end))
 }
 
 /// The error of a side effect or a wait whose call is cancelled.

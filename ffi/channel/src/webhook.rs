@@ -5,11 +5,10 @@
 //! result:  STATUS CONTENT-TYPE | (\r name: value) … | \n | body
 //! ```
 //!
-//! The headers of an answer are in its first line. So a gateway of 0.3.0 refuses such a result, and does not
-//! send them as a part of the body.
+//! The headers of an answer are in its first line.
 
-/// In a manifest, `key_header` has this in front of a path if the key is a field of the body. An engine of
-/// 0.3.0 would skip a key of its own for that. It refuses this one, because no header has such a name.
+/// In a manifest, `key_header` has this in front of a path if the key is a field of the body. No header has
+/// such a name.
 pub const KEY_FIELD: &str = "field:";
 
 /// The most bytes of the headers of an answer. Proxies refuse answers with a much longer head.

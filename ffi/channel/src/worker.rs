@@ -459,11 +459,7 @@ impl Sender {
 
 /// Truncates a text so that it fits into a message.
 fn truncate(text: &str) -> &str {
-    let mut end = text.len().min(TEXT_MAX_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(TEXT_MAX_BYTES)]
 }
 
 /// Turns a borrowed message into an owned one. The buffers that it names belong to the worker from now on.

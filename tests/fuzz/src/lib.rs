@@ -10,7 +10,6 @@
 
 mod mutate;
 
-use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -62,7 +61,7 @@ impl Fuzzer {
         for sample in &self.samples {
             let mut sample = sample.clone();
             (self.repair)(&mut sample);
-            assert!(decode(&sample), "a sample is refused:\n{}", hex(&sample));
+            assert!(decode(&sample), "a sample is refused:\n{}", in_hex(&sample));
         }
 
         let (seed, done) = (variable("PROPTEST_RNG_SEED").unwrap_or(1), &AtomicU64::new(0));
@@ -93,7 +92,11 @@ impl Fuzzer {
             let tried = catch_unwind(AssertUnwindSafe(|| self.try_case(&case, decode)));
             let number = done.fetch_add(1, Ordering::Relaxed);
             let is_accepted = tried.unwrap_or_else(|panic| {
-                eprintln!("{}: case {number} from seed {seed} fails:\n{}", self.name, hex(&case));
+                eprintln!(
+                    "{}: case {number} from seed {seed} fails:\n{}",
+                    self.name,
+                    in_hex(&case)
+                );
                 resume_unwind(panic)
             });
 
@@ -138,15 +141,8 @@ fn variable(name: &str) -> Option<u64> {
 }
 
 /// The bytes of a case, with a line for each piece.
-fn hex(case: &Case) -> String {
-    let mut text = String::new();
-    for piece in case {
-        for byte in piece {
-            write!(text, "{byte:02x}").ok();
-        }
-        text.push('\n');
-    }
-    text
+fn in_hex(case: &Case) -> String {
+    case.iter().map(|piece| hex::encode(piece) + "\n").collect()
 }
 
 /// Makes the checksum of each record in these bytes right, as far as their lengths lead.

@@ -178,10 +178,7 @@ pub(crate) fn row(status: RootStatus) -> ListedRoot {
 
 /// The state and the error with which a root is listed after this end.
 pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
-    let cut = |error: &str| {
-        let mut ends = (0..=error.len().min(ERROR_MAX_BYTES)).rev();
-        ends.find_map(|end| error.get(..end)).unwrap_or_default().to_owned()
-    };
+    let cut = |error: &str| error[..error.floor_char_boundary(ERROR_MAX_BYTES)].to_owned();
     match ended {
         Ended::Returned(_) => (State::Succeeded, None),
         Ended::Failed(error) => (State::Failed, Some(cut(error))),

@@ -15,10 +15,6 @@
 //!
 //! The lane uses the newest version that both sides speak.
 //!
-//! Nodes that speak only version 3 read the bytes from 12 to 15 as one number. They repeat it in each entry
-//! that they write to the ring, and do nothing else with it. So byte 15 can count the newer versions without
-//! disturbing these nodes.
-//!
 //! A greeting has the layout of the oldest version that its sender speaks. The magic and the versions keep
 //! their places in all later layouts.
 
@@ -146,8 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_number_of_newer_versions_has_changed_since_version_3() {
-        // The bytes that a node of version 3 has always sent.
+    fn the_magic_and_the_versions_keep_their_places() {
         let fixed = [72, 77, 76, 78, 3, 0, 8, 0, 7, 0, 0, 0, 5, 0, 0, 0, 0, 32, 0, 0, 0, 0, 0, 0];
         assert_eq!(greeting(OLD)[..FIXED_BYTES], fixed);
         let newer = greeting(NEW);

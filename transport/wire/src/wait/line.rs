@@ -98,12 +98,6 @@ impl Line {
         object(self.prefix(LINE))
     }
 
-    /// The bytes with which the keys of [`Self::object`] begin, for all lines of a queue.
-    #[must_use]
-    pub fn objects_of(queue: u64) -> Vec<u8> {
-        [&[LINE][..], &queue.to_be_bytes()].concat()
-    }
-
     /// The line whose [object](Self::object) has this key. `None`: the key is of another kind.
     #[must_use]
     pub fn of_object(key: &[u8]) -> Option<Self> {

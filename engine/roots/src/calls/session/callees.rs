@@ -495,9 +495,5 @@ async fn attempt_callee(
 
 /// The beginning of a text, if the whole text is too long for an answer to a function.
 pub(super) fn cut_text(text: &str) -> &str {
-    let mut end = text.len().min(halfmoon_channel::limits::TEXT_MAX_BYTES);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    &text[..end]
+    &text[..text.floor_char_boundary(halfmoon_channel::limits::TEXT_MAX_BYTES)]
 }

@@ -84,7 +84,7 @@ impl<'a> Client<'a> {
                 let end = if self.dice.one_in(10) { End::Fail } else { End::Succeed };
                 let mut ops = self.dice.ops();
                 if self.dice.one_in(3) {
-                    self.dice.add_changes(&mut ops, self.programs.is_all_current);
+                    self.dice.add_changes(&mut ops);
                 }
                 let may_wait = Programs::has_waits(self.account.namespace);
                 if self.programs.is_all_current && self.dice.one_in(2) {

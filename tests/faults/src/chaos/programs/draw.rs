@@ -67,14 +67,13 @@ impl Dice {
         ops.insert(self.0.index(ops.len() + 1), wait);
     }
 
-    /// Puts small changes of one object among the other operations, and often a long value before them. An
-    /// earlier release has no ranges.
-    pub(super) fn add_changes(&mut self, ops: &mut Vec<Op>, has_ranges: bool) {
+    /// Puts small changes of one object among the other operations, and often a long value before them.
+    pub(super) fn add_changes(&mut self, ops: &mut Vec<Op>) {
         let book = Object(Table::Transactional, 0);
         for _ in 0..=self.0.index(3) {
             let change = |kind| match kind {
-                0 if has_ranges => (book, Action::Scatter),
-                1..8 if has_ranges => (book, Action::Amend),
+                0 => (book, Action::Scatter),
+                1..8 => (book, Action::Amend),
                 _ => (book, Action::Bump),
             };
             let body = (0..=self.0.index(2)).map(|_| change(self.0.below(16))).collect();
