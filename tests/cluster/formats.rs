@@ -79,6 +79,10 @@ async fn replace_programs(dev: &Dev, version: u32) {
 
     dev.deploy(&example("each_kind"));
     if version >= 3 {
+        let drawn = objects(dev, "waits/drawn").await;
+        for name in ["order/before", "early/before", "suspended", "running"] {
+            assert!(drawn.contains_key(name), "the old program has drawn {drawn:?}");
+        }
         run(dev, &["deploy", &example("each_wait"), "--namespace", "waits", "--replace"]);
     }
 }
@@ -151,6 +155,7 @@ async fn check_sleepers(
         drawn.extend(serde_json::from_value::<Vec<(String, String)>>(result).unwrap());
     }
     assert_eq!(drawn, objects(dev, &table).await, "the first and the last attempts differ");
+    assert!(old.iter().all(|(name, uuid)| drawn[name] == *uuid), "{old:?} became {drawn:?}");
     assert_eq!(drawn.values().collect::<BTreeSet<_>>().len(), total, "{drawn:?}");
 }
 
