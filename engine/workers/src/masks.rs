@@ -16,6 +16,7 @@ use std::sync::Mutex;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use halfmoon_channel::ErrorKind;
+use halfmoon_channel::tries::BEFORE_LAST_ERROR;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::give_way;
@@ -133,6 +134,13 @@ impl Masks {
                 break;
             }
             give_way().await;
+        }
+        // By these words, a gateway knows to withhold the error. So they stay, even if one is also a secret.
+        if kind.is_in_doubt() {
+            let words = BEFORE_LAST_ERROR.as_bytes();
+            for (at, _) in error.windows(words.len()).enumerate().filter(|(_, it)| *it == words) {
+                is_secret[at..at + words.len()].fill(false);
+            }
         }
         replace(error, is_secret).map(|error| kind.mark(error))
     }

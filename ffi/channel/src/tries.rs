@@ -7,6 +7,9 @@ use crate::limits::TEXT_MAX_BYTES;
 /// The most characters of a side effect's name that its error has.
 const NAME_MAX_CHARS: usize = 64;
 
+/// What the error of a side effect that is [`given_up`] says between its name and its last error.
+pub const BEFORE_LAST_ERROR: &str = " is given up, and may have happened: ";
+
 /// The limits of one side effect. 0 stands for no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StepLimits {
@@ -85,7 +88,7 @@ pub fn given_up(name: Option<&[u8]>, last_error: Option<&str>) -> String {
     // A qualified name has its most useful part at the end.
     let name: String =
         name.chars().skip(name.chars().count().saturating_sub(NAME_MAX_CHARS)).collect();
-    let beginning = format!("{name} is given up, and may have happened: ");
+    let beginning = name + BEFORE_LAST_ERROR;
 
     // A traceback has its cause at the end.
     let error = last_error.unwrap_or("its last try has had no result");

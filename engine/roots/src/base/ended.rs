@@ -26,8 +26,7 @@ impl Ended {
     /// last try.
     pub fn with_failed_try(&mut self) -> Option<&mut String> {
         let Self::InDoubt(error) = self else { return None };
-        let without_name_and_cause = tries::given_up(Some(b""), Some(""));
-        error.contains(ErrorKind::split_text(&without_name_and_cause).0).then_some(error)
+        error.contains(tries::BEFORE_LAST_ERROR).then_some(error)
     }
 
     /// The end with an error that is marked with its kind.

@@ -2,7 +2,7 @@
 //!
 //! A callee's failure or step may quote the keys and values of its namespace. Records keep such a text as a
 //! string, so its sources are its beginning: `[in bank] the function panicked: …`. A function that begins its
-//! own text like this only hides that text.
+//! own text like this only hides that text. An engine that says more about such a text has to [`quote`] it.
 
 use halfmoon_registry::names;
 use halfmoon_wire::FunctionName;
@@ -21,6 +21,12 @@ pub(crate) fn add(namespace: &str, text: &str) -> String {
         true => text.to_owned(),
         false => [BEFORE, namespace, AFTER, text].concat(),
     }
+}
+
+/// Puts words before a text. Its sources stay at the beginning.
+pub(crate) fn quote(words: &str, text: &str) -> String {
+    let rest = split(text).1;
+    [&text[..text.len() - rest.len()], words, rest].concat()
 }
 
 /// The sources of a text, and the rest of it.

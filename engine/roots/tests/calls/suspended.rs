@@ -289,7 +289,8 @@ fn failing_after(gate: &Gate) -> (TestEngine, InstanceId) {
         if runs.fetch_add(1, Ordering::Relaxed) == 0 {
             at_gate.pass();
         }
-        Err(Error::retry("deliberate failure"))
+        // The error begins as that of a callee in another namespace does.
+        Err(Error::retry("[in bank] deliberate failure"))
     });
     let mut engine = TestEngine::with_waits(app_with(function.max_attempts(1)));
     let id = engine.start();
@@ -342,7 +343,9 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
 
     engine.cancel(id);
     engine.rounds(100);
-    assert!(matches!(engine.status(id), RootStatus::Parked { .. }), "it cannot undo");
+    let RootStatus::Parked { error, .. } = engine.status(id) else { panic!("it cannot undo") };
+    let (namespaces, text) = halfmoon_roots::sources::split(&error);
+    assert!(namespaces == ["bank"] && text.starts_with("it is set aside"), "{error}");
     let (reply, cancelled) = oneshot::channel();
     engine.carry_out(Command::ForceCancel(id, reply));
     engine.answer(cancelled);

@@ -93,6 +93,12 @@ fn a_short_secret_is_masked_as_a_word_and_an_error_keeps_its_kind() {
 }
 
 #[test]
+fn no_secret_hides_that_an_error_quotes_a_failed_try() {
+    let error = |last| halfmoon_channel::tries::given_up(None, Some(last)).into_bytes();
+    assert_eq!(masked_error(&masks_of(&["up"]), &error("not up")).0, error("not **"));
+}
+
+#[test]
 fn other_tasks_run_while_a_long_error_is_masked() {
     let error = format!("{SECRET:?} ").repeat(4000);
     let (masked, pauses) = masked_error(&masks_of(&[SECRET]), error.as_bytes());

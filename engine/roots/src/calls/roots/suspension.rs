@@ -26,7 +26,7 @@ use super::{Root, Whereabouts, surplus};
 use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::journal::LastLooks;
 use crate::base::ops::{EngineOps, Halt};
-use crate::base::{Base, Fullness};
+use crate::base::{Base, Fullness, sources};
 use crate::calls::messages::{Invoked, Wait};
 use crate::calls::{Calls, sleepers};
 
@@ -230,11 +230,11 @@ pub(super) async fn suspend_for(
         (Journals::Whole, Some((journals, reached))) => (rest, journals, Some(reached)),
         (Journals::Whole, None) => return Ok(()),
         (Journals::Any, _) => {
-            failures.error = format!(
+            let words = format!(
                 "it is set aside: {HOLDS_LOG}, and it is not known how far its attempts have come. It can \
-                 undo nothing, so only `cancel --force` ends it. Its last error: {}",
-                failures.error
+                 undo nothing, so only `cancel --force` ends it. Its last error: "
             );
+            failures.error = sources::quote(&words, &failures.error);
             tracing::error!(root = %root.id, error = failures.error, "parked");
             (Rest::SetAside, Vec::new(), None)
         }
