@@ -80,7 +80,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Restore(options) => restore::run(&options),
         Command::Recover(options) => recover::run(&options),
         Command::Verify(options) => verify::run(&options),
-        Command::Doctor(options) => doctor::run(&options),
+        Command::Doctor(options) => doctor::run(&options, common.tls_dir.is_some()),
         Command::Bench(bench) => bench.run(&common),
         Command::Generate(options) => generate::run(&options),
         Command::Run(options) => Ok(roles::run(&options, |error| origins.explain(error))),

@@ -24,7 +24,8 @@ pub(crate) struct Doctor {
     #[arg(long, value_name = "ADDRESS")]
     pub(crate) listen: Option<IpAddr>,
 
-    /// The transport of the nodes. With `tcp`, no adapter is a problem.
+    /// The transport of the nodes. With `tcp`, no adapter is a problem. With `--tls-dir`, that also holds
+    /// for `auto`.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Transport::Auto,
         env = "HALFMOON_TRANSPORT")]
     pub(crate) transport: Transport,

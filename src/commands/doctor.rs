@@ -81,12 +81,13 @@ impl Finding {
     }
 }
 
-pub(crate) fn run(options: &Doctor) -> anyhow::Result<ExitCode> {
+pub(crate) fn run(options: &Doctor, has_certificates: bool) -> anyhow::Result<ExitCode> {
     let files = Files::new(Path::new("/"));
     options.rdma.choose();
     let mut devices = rdma::devices(&files);
     rdma::add_infiniband_addresses(&mut devices, &halfmoon_rdma::routes());
-    let (listen, transport) = (options.listen, options.transport);
+    let (listen, transport) =
+        (options.listen, rdma::in_effect(options.transport, has_certificates));
     let mut findings = rdma::findings(&devices, &rdma::library(), listen, transport);
     findings.extend(rdma::congestion(&files, &devices));
     findings.extend(rdma::numa(&files, &devices));

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use halfmoon_cluster::settings::Transport;
-use halfmoon_rdma::Route;
+use halfmoon_rdma::{Choice, Route};
 
 use super::Finding;
 use super::files::Files;
@@ -83,6 +83,11 @@ pub(super) type OpenedDevices = Result<Vec<String>, String>;
 /// Loads the library, which opens all devices.
 pub(super) fn library() -> OpenedDevices {
     halfmoon_rdma::devices()
+}
+
+/// The transport by which adapters are judged. Beside certificates, `auto` uses none of them.
+pub(super) fn in_effect(transport: Transport, has_certificates: bool) -> Transport {
+    if Choice::from(transport).allows_rdma(has_certificates) { transport } else { Transport::Tcp }
 }
 
 /// Whether nodes with this transport are expected to use RDMA. With `auto`, they use no software adapter.

@@ -71,6 +71,7 @@
   vars:
     program_role: "{{ halfmoon_roles | first }}"
     program_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings[program_role] | default({})) }}"
+    program_transport: "{{ (halfmoon_usual_transport | combine(program_settings)).transport | default('auto') | lower }}"
     program_launcher:
       - systemd-run
       - --quiet
@@ -82,7 +83,8 @@
       - --property=StateDirectoryMode=0700
       - --property=LimitMEMLOCK=infinity
       - --property=LimitNOFILE=65536
-      - "--setenv=HALFMOON_TRANSPORT={{ program_settings.transport | default('auto') }}"
+      # Beside certificates, `auto` uses no adapter.
+      - "--setenv=HALFMOON_TRANSPORT={{ 'tcp' if program_transport == 'auto' and halfmoon_authentication | bool else program_transport }}"
     program_command: [/usr/bin/halfmoon, doctor, --json, "--data-dir=/var/lib/halfmoon/{{ program_role }}", "--listen={{ address }}"]
 
 - name: Refuse a host with problems

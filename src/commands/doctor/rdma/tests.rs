@@ -165,6 +165,10 @@ fn ports_that_nodes_do_not_use_are_no_problem() {
     }
     assert_eq!(problems(&MLX5, [10, 0, 0, 1], Transport::Auto), 1);
     assert_eq!(problems(&MLX5, [10, 0, 0, 1], Transport::Tcp), 0);
+
+    let with_certificates = |transport| problems(&MLX5, [10, 0, 0, 1], in_effect(transport, true));
+    assert_eq!([Transport::Auto, Transport::Rdma].map(with_certificates), [0, 1]);
+    assert_eq!(in_effect(Transport::Auto, false), Transport::Auto);
 }
 
 #[test]
