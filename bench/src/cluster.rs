@@ -151,18 +151,38 @@ pub(crate) fn log_files_hint(directory: &Path) -> String {
 pub(crate) fn run_until_interrupted<R>(
     measurement: impl Future<Output = anyhow::Result<R>>,
 ) -> anyhow::Result<R> {
+    run_through(1, measurement)
+}
+
+/// The same for a measurement that checks its figures afterwards. An interrupt ends its load, and only a
+/// second one ends the checks.
+pub(crate) fn run_and_wind_up<R>(
+    measurement: impl Future<Output = anyhow::Result<R>>,
+) -> anyhow::Result<R> {
+    run_through(2, measurement)
+}
+
+fn run_through<R>(
+    interrupts: u32,
+    measurement: impl Future<Output = anyhow::Result<R>>,
+) -> anyhow::Result<R> {
     let mut result = None;
-    block_until_interrupted(Box::pin(async { result = Some(measurement.await) }))?;
+    block_until_interrupted(interrupts, Box::pin(async { result = Some(measurement.await) }))?;
     result.context("interrupted")?
 }
 
 /// This is not generic, so it is compiled once, and not for each measurement.
-fn block_until_interrupted(mut work: Pin<Box<dyn Future<Output = ()> + '_>>) -> anyhow::Result<()> {
+fn block_until_interrupted(
+    interrupts: u32,
+    mut work: Pin<Box<dyn Future<Output = ()> + '_>>,
+) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        tokio::select! {
-            () = &mut work => return,
-            () = stop::wait_for_sigterm_sigint_or_sighup() => early_end::interrupt(),
+        for _ in 0..interrupts {
+            tokio::select! {
+                () = &mut work => return,
+                () = stop::wait_for_sigterm_sigint_or_sighup() => early_end::interrupt(),
+            }
         }
         // The work may return the figures that it has so far.
         poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx).is_ready())).await;

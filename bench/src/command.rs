@@ -7,8 +7,8 @@ use halfmoon_cluster::options::Common;
 use crate::calls::FunctionBenchmark;
 use crate::report::{self, Report, say};
 use crate::{
-    all, call, compare, contention, endless, failover, fill, functions, log, ops, overhead, peers,
-    recovery, scale, steal, stores, switching, transport, travel,
+    all, call, compare, contention, early_end, endless, failover, fill, functions, log, ops,
+    overhead, peers, recovery, scale, steal, stores, switching, transport, travel,
 };
 
 /// The benchmarks.
@@ -159,6 +159,9 @@ impl Bench {
             Self::Recovery(benchmark) => benchmark.run(common),
         }?;
 
+        if let Some(reason) = early_end::reason() {
+            anyhow::bail!(reason);
+        }
         if let Some(warning) = steal::warning() {
             say(format!("warning: {warning}"));
         }

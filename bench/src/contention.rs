@@ -18,6 +18,7 @@ use tokio::time::Instant;
 
 use crate::benchmark::own_binary;
 use crate::cluster::UP_WITHIN;
+use crate::early_end::in_rounds;
 use crate::load::{Slowest, closed_loop, quantile_ms};
 pub use command::Arguments;
 pub(crate) use command::run;
@@ -138,7 +139,9 @@ async fn run_rounds(
     let mut rounds = Vec::new();
     // The totals of all earlier rounds.
     let (mut sold_before, mut dispatched_before) = (0, 0);
-    for (number, clients) in clients.iter().copied().enumerate() {
+    in_rounds(clients.len().try_into()?, async |number| {
+        let number = number as usize - 1;
+        let clients = clients[number];
         let counter_name = format!("round-{number}");
         let counter = load_counter(gateways, clients, lasting, &counter_name).await?;
 
@@ -164,7 +167,9 @@ async fn run_rounds(
         (sold_before, dispatched_before) = (sold, dispatched);
         say(&round);
         rounds.push(round);
-    }
+        Ok(())
+    })
+    .await?;
     Ok(rounds)
 }
 
@@ -176,11 +181,13 @@ async fn compare(
     lasting: Duration,
 ) -> anyhow::Result<Vec<Pair>> {
     let mut pairs = Vec::new();
-    for number in 0..PAIRS {
+    in_rounds(PAIRS, async |number| {
         let one = load_counter(gateways, 1, lasting, &format!("one-{number}")).await?;
         let many = load_counter(gateways, many, lasting, &format!("many-{number}")).await?;
         pairs.push(Pair { one, many });
-    }
+        Ok(())
+    })
+    .await?;
     Ok(pairs)
 }
 
@@ -191,9 +198,8 @@ async fn compare_objects(
     lasting: Duration,
 ) -> anyhow::Result<Vec<Objects>> {
     let mut all = Vec::new();
-    for (number, engines) in
-        [1, gateways.cluster().engines()].repeat(PAIRS as usize).into_iter().enumerate()
-    {
+    in_rounds(2 * PAIRS, async |number| {
+        let engines = if number.is_multiple_of(2) { gateways.cluster().engines() } else { 1 };
         let counters = async |objects| {
             let name =
                 move |client: u32| format!("{objects}-objects-{number}-{}", client % objects);
@@ -205,7 +211,9 @@ async fn compare_objects(
             anyhow::Ok(load)
         };
         all.push(Objects { engines, one: counters(1).await?, many: counters(clients).await? });
-    }
+        Ok(())
+    })
+    .await?;
     Ok(all)
 }
 

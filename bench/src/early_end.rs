@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
 use anyhow::{anyhow, ensure};
-use halfmoon_cluster::output::with_causes;
+use halfmoon_cluster::output::{print, with_causes};
 
 /// Whether the user has asked this process to end.
 static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
@@ -34,6 +34,14 @@ pub(crate) fn check_interrupted() -> anyhow::Result<()> {
 /// Says why the figures are not complete. Nothing more is measured then.
 pub(crate) fn reason() -> Option<&'static str> {
     REASON.get().map(String::as_str)
+}
+
+/// Prints the figures of a benchmark that writes no report. The [`reason`] is their key `warning`.
+pub(crate) fn print_json(mut figures: serde_json::Value) {
+    if let Some(reason) = reason() {
+        figures["warning"] = reason.into();
+    }
+    print(&figures.to_string());
 }
 
 /// Takes the result of a part of a run. An error ends the run. It is only passed on without `has_figures`.
@@ -71,8 +79,8 @@ pub(crate) async fn unless_interrupted<T>(
     .await
 }
 
-/// Runs rounds, numbered from 1, until the run ends. Returns how many were finished. The caller must not wait
-/// for anything afterwards, unless there is no [`reason`].
+/// Runs rounds, numbered from 1, until the run ends. Returns how many were finished. If there is a [`reason`]
+/// then, only a caller under [`crate::cluster::run_and_wind_up`] may still wait for something.
 pub(crate) async fn in_rounds(
     count: u32,
     mut run: impl AsyncFnMut(u32) -> anyhow::Result<()>,

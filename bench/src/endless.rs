@@ -11,6 +11,7 @@ mod sleepers;
 mod trend;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 
 use crate::benchmark::own_binary;
 use crate::cluster::{OwnCluster, UP_WITHIN};
+use crate::early_end::{self, unless_interrupted};
 use crate::faults;
 use crate::load::{Slowest, quantile_ms};
 pub use command::Arguments;
@@ -146,25 +148,33 @@ impl Outcome {
     }
 }
 
-/// Deploys the functions, writes each object once, and runs the load. `say` gets each sample.
+/// Deploys the functions, writes each object once, and runs the load. `say` gets each sample. An interrupt
+/// ends the load with the samples that it has.
 async fn run_load(
     own: &OwnCluster,
     options: Options,
     say: &dyn Fn(&Sample),
 ) -> anyhow::Result<Outcome> {
     let (gateways, usage) = (own.gateways(), own.supervisor.usage());
-    deploy(&gateways).await?;
-    load::fill(&gateways, options.clients).await?;
+    unless_interrupted(deploy(&gateways)).await?;
+    unless_interrupted(load::fill(&gateways, options.clients)).await?;
 
     let mut clients = Clients::start(&gateways, options.clients);
-    let killer = tokio::spawn(kill(Arc::clone(&gateways), options));
+    let kills = Arc::<AtomicU32>::default();
+    let killer = tokio::spawn(kill(Arc::clone(&gateways), options, Arc::clone(&kills)));
 
     let sample_every = (options.lasting / SAMPLES_MAX).max(Duration::from_secs(1));
     let begin = Instant::now();
     let mut last_sample = begin;
     let mut samples = Vec::new();
     while begin.elapsed() < options.lasting {
-        tokio::time::sleep_until(last_sample + sample_every).await;
+        let waited = unless_interrupted(async {
+            tokio::time::sleep_until(last_sample + sample_every).await;
+            Ok(())
+        });
+        if early_end::keep(!samples.is_empty(), waited.await)?.is_none() {
+            break;
+        }
         let usage = Arc::clone(&usage);
         let nodes = tokio::task::spawn_blocking(move || usage()).await?;
         let sample = clients.sample(begin.elapsed(), last_sample.elapsed(), nodes);
@@ -173,7 +183,7 @@ async fn run_load(
         samples.push(sample);
     }
 
-    let kills = killer.await?;
+    killer.abort();
     let calls = clients.stop().await?;
     let happened = wait_for_sum(&gateways, calls.counted).await?;
     Ok(Outcome {
@@ -184,7 +194,7 @@ async fn run_load(
         failure: calls.failure,
         counted: calls.counted,
         happened,
-        kills,
+        kills: kills.load(Ordering::Relaxed),
         live_bytes: functions::live_bytes(),
     })
 }
@@ -202,10 +212,9 @@ async fn deploy(gateways: &Gateways) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills one process after the other, if the options say so. Returns the number of kills.
-async fn kill(gateways: Arc<Gateways>, options: Options) -> u32 {
+/// Kills one process after the other, if the options say so. Counts them in `kills`.
+async fn kill(gateways: Arc<Gateways>, options: Options, kills: Arc<AtomicU32>) {
     let begin = Instant::now();
-    let mut kills = 0;
     for victim in VICTIMS.iter().cycle() {
         if !options.kills || begin.elapsed() + KILL_EVERY >= options.lasting {
             break;
@@ -218,9 +227,8 @@ async fn kill(gateways: Arc<Gateways>, options: Options) -> u32 {
             Victim::Sequencer => cluster.kill(Part::Sequencer).is_ok(),
             Victim::Worker => faults::kill_any_worker(&gateways).await,
         };
-        kills += u32::from(is_killed);
+        kills.fetch_add(is_killed.into(), Ordering::Relaxed);
     }
-    kills
 }
 
 async fn sum_of_counters(gateways: &Gateways) -> anyhow::Result<u64> {

@@ -12,6 +12,7 @@ use halfmoon_rdma::{Choice, Wire, wire};
 use halfmoon_reactor::{Options as ReactorOptions, Polling, Reactor, SharedReactor};
 use halfmoon_wire::{NodeId, Role, SeqNum, Tag};
 
+use crate::early_end::check_interrupted;
 use crate::load::{Calls, histogram};
 
 /// The time between two appends when an idle log is measured. It is long enough for all threads of the
@@ -86,6 +87,16 @@ impl LogClient {
         within: Duration,
         future: impl Future<Output = T> + 'static,
     ) -> anyhow::Result<T> {
+        self.run_checked(within, future, || Ok(()))
+    }
+
+    /// The same, but an error of `check` gives the future up.
+    fn run_checked<T: 'static>(
+        &mut self,
+        within: Duration,
+        future: impl Future<Output = T> + 'static,
+        check: fn() -> anyhow::Result<()>,
+    ) -> anyhow::Result<T> {
         let result = Rc::new(RefCell::new(None));
         let slot = Rc::clone(&result);
         let task = async move {
@@ -107,6 +118,7 @@ impl LogClient {
             if let Some(value) = result.borrow_mut().take() {
                 return Ok(value);
             }
+            check()?;
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "timed out after {within:?}: is the log up?"
@@ -143,7 +155,7 @@ impl LogClient {
         };
 
         let mut calls = Calls::new();
-        calls.latency_us = self.run(lasting * 4 + UP_WITHIN, task)??;
+        calls.latency_us = self.run_checked(lasting * 4 + UP_WITHIN, task, check_interrupted)??;
         calls.elapsed = lasting;
         Ok(calls)
     }
@@ -188,7 +200,7 @@ impl LogClient {
             anyhow::Ok(())
         };
 
-        self.run(lasting * 2 + UP_WITHIN, task)??;
+        self.run_checked(lasting * 2 + UP_WITHIN, task, check_interrupted)??;
         calls.elapsed = start.elapsed();
         calls.latency_us = latency_us.replace(histogram());
         Ok(calls)

@@ -133,9 +133,6 @@ pub(crate) fn publish(
     }
 
     written.transpose()?;
-    if let Some(reason) = early_end::reason() {
-        anyhow::bail!(reason);
-    }
     Ok(exit_code(all.iter().all(|results| results.failed == 0)))
 }
 

@@ -69,13 +69,14 @@ pub struct Simulated {
     pub costs: Costs,
     /// The capacity of a cluster of each size.
     pub clusters: Vec<(Size, Capacity)>,
-    /// The keyed updates that three large hosts would carry.
-    pub hosts: Hosts,
+    /// The keyed updates that three large hosts would carry. `None` if the run has ended before updates were
+    /// measured.
+    pub hosts: Option<Hosts>,
 }
 
 /// Simulates clusters of all sizes.
 #[must_use]
-pub fn simulate(options: &Options, costs: Costs, of_update: UpdateCosts) -> Simulated {
+pub fn simulate(options: &Options, costs: Costs, of_update: Option<UpdateCosts>) -> Simulated {
     let gbit_per_s = f64::from(options.network);
     let mut clusters = Vec::new();
     for logs in options.logs.iter().copied() {
@@ -84,12 +85,12 @@ pub fn simulate(options: &Options, costs: Costs, of_update: UpdateCosts) -> Simu
             clusters.push((size, capacity(&costs, size, gbit_per_s, options.seed)));
         }
     }
-    Simulated { costs, clusters, hosts: Hosts::new(of_update, &costs) }
+    Simulated { costs, clusters, hosts: of_update.map(|of_update| Hosts::new(of_update, &costs)) }
 }
 
-impl Simulated {
-    fn summary_of_hosts(&self) -> [String; 3] {
-        let Hosts { costs, limits, .. } = &self.hosts;
+impl Hosts {
+    fn summary(&self) -> [String; 3] {
+        let Self { costs, limits, .. } = self;
         let us = |ns: f64| digits(ns / 1e3);
         let costs = format!(
             "Processor time of one keyed update: {} µs in its engine's main thread, {} µs in the gateway, \
@@ -110,7 +111,7 @@ impl Simulated {
         let (first, next) = (limits[0], limits[1]);
         let rate = format!(
             "{} would carry {} keyed updates a second. The first limit is {}. The next one is {}, at {}.",
-            Hosts::description(),
+            Self::description(),
             digits(first.updates_per_s),
             first.name,
             next.name,
@@ -140,16 +141,13 @@ impl Simulated {
             "The rates assume {} updates in a turn. With as many turns as were measured, the hosts would \
              carry {}.",
             turns::UPDATES_OF_BUSY_TURN,
-            digits(self.hosts.with_measured_turns.updates_per_s)
+            digits(self.with_measured_turns.updates_per_s)
         );
-        updates::SHARED
-            .into_iter()
-            .zip(self.hosts.costs.splits)
-            .map(line)
-            .chain([correction])
-            .collect()
+        updates::SHARED.into_iter().zip(self.costs.splits).map(line).chain([correction]).collect()
     }
+}
 
+impl Simulated {
     /// Groups the clusters by their number of logs.
     fn by_logs(&self) -> impl Iterator<Item = &[(Size, Capacity)]> {
         self.clusters.chunk_by(|(one, _), (next, _)| one.logs == next.logs)
@@ -227,8 +225,8 @@ impl Figures for Simulated {
                 digits(capacity.highest_per_s)
             ));
         }
-        lines.extend(self.summary_of_hosts());
-        lines.extend(self.summary_of_turns());
+        lines.extend(self.hosts.iter().flat_map(Hosts::summary));
+        lines.extend(self.hosts.iter().flat_map(Hosts::summary_of_turns));
         lines
     }
 

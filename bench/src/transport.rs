@@ -83,6 +83,7 @@ pub struct Plan {
 }
 
 /// Delays of messages of one size, over all rounds.
+#[derive(Clone)]
 pub struct Delays {
     /// The size of a message.
     pub bytes: usize,
@@ -93,7 +94,7 @@ pub struct Delays {
 }
 
 /// The figures of one transport with one polling mode, over all rounds.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Measured {
     /// The delays for each size of the plan.
     pub delays: Vec<Delays>,

@@ -185,3 +185,30 @@ fn appends_are_not_lost_when_a_sequencer_dies_and_the_log_is_long() {
     let output = bench(&scratch, &["failover", "--runs", "1", "--rate", "3000"]);
     assert!(output.contains("lost 0, doubled 0"), "{output}");
 }
+
+#[test]
+fn benchmarks_without_a_report_sum_up_what_they_have_at_an_interrupt() {
+    for (arguments, progress, summary) in [
+        ("failover --runs=1000 --rate=100", "    1 ", "lost 0, doubled 0"),
+        ("failover --runs=1000 --rate=20 --role=engine", "    1 ", "lost 0, doubled 0"),
+        ("transport --rounds=1000 --size=64 --pings=3 --transport=local", "round 2", "throughput"),
+        ("contention --quick --clients=1,64", "      1  dispatched", "every call happened"),
+        ("log --seconds=1 --size=64,65,66,67,68", "measuring 64 bytes, 16", "     64          1"),
+    ] {
+        let scratch = Scratch::new();
+        let mut command = Command::new(*HALFMOON);
+        command.arg("bench").args(arguments.split(' ')).current_dir(scratch.path("."));
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut said = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
+        assert!(said.any(|line| line.starts_with(progress)), "{:?}", child.wait_with_output());
+
+        kill_process(process(child.id()), Signal::INT).unwrap();
+        let (rest, output) = (Vec::from_iter(said), child.wait_with_output().unwrap());
+        assert!(
+            rest.iter().any(|line| line.starts_with(summary)),
+            "{arguments}: {rest:?} {output:?}"
+        );
+        assert!(text(&output.stderr).contains("ended early"), "{arguments}: {output:?}");
+        assert_eq!(output.status.code(), Some(1), "{arguments}");
+    }
+}

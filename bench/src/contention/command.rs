@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::{Load, Objects, Pair, Round, compare, compare_objects, run_rounds};
 use crate::cluster::{Local, Shape, run_until_interrupted};
+use crate::early_end;
 use crate::report::exit_code;
 use crate::rounds::median;
 
@@ -64,7 +65,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
         [1, ENGINES].into_iter().filter_map(|engines| one_to_many(&objects, engines)),
     );
     if options.json {
-        print(&as_json(options, &rounds, ratio(&pairs), &objects, is_exact).to_string());
+        early_end::print_json(as_json(options, &rounds, ratio(&pairs), &objects, is_exact));
     } else {
         objects.iter().for_each(print_one_to_many);
         show(options, ratio(&pairs), is_exact);
@@ -97,15 +98,15 @@ fn measure(
         let gateways = own.gateways();
         run_until_interrupted(async {
             let rounds = run_rounds(&gateways, &options.clients, lasting, &say).await?;
-            let pairs = match is_compared {
-                true => compare(&gateways, MANY_CLIENTS, lasting / 2).await?,
-                false => Vec::new(),
-            };
-            let objects = match options.clients.contains(&MANY_CLIENTS) {
-                true => compare_objects(&gateways, MANY_CLIENTS, lasting / 4).await?,
-                false => Vec::new(),
-            };
-            Ok((rounds, pairs, objects))
+            let (mut pairs, mut objects) = (None, None);
+            if is_compared && early_end::reason().is_none() {
+                pairs = early_end::keep(true, compare(&gateways, MANY_CLIENTS, lasting / 2).await)?;
+            }
+            if options.clients.contains(&MANY_CLIENTS) && early_end::reason().is_none() {
+                let compared = compare_objects(&gateways, MANY_CLIENTS, lasting / 4).await;
+                objects = early_end::keep(true, compared)?;
+            }
+            Ok((rounds, pairs.unwrap_or_default(), objects.unwrap_or_default()))
         })
     })
 }

@@ -15,8 +15,9 @@ use serde_json::json;
 use super::figures::{Figure, Space, Verdict, figures, space};
 use super::{Latency, Options, Outcome, Sample, compare, run_load, sleepers, sum_of_counters};
 use crate::cluster::{
-    Local, OwnCluster, Shape, log_files_hint, run_until_interrupted, verify, with_directory,
+    Local, OwnCluster, Shape, log_files_hint, run_and_wind_up, verify, with_directory,
 };
+use crate::early_end::print_json;
 use crate::report::exit_code;
 
 /// How long the load lasts, by default.
@@ -96,7 +97,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
         measure(options, common, directory)
     })?;
     if options.json {
-        print(&as_json(options, &results).to_string());
+        print_json(as_json(options, &results));
     } else {
         show(options, &results);
     }
@@ -105,7 +106,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
 
 fn measure(options: &Arguments, common: &Common, directory: &Path) -> anyhow::Result<RunResults> {
     let state = directory.join("state");
-    let (outcome, first_answer) = run_until_interrupted(load_and_restart(options, common, &state))
+    let (outcome, first_answer) = run_and_wind_up(load_and_restart(options, common, &state))
         .with_context(|| log_files_hint(&state))?;
     let report = verify(&Layout::new(Some(state))?, |_| {})?;
     let (figures, space) = (figures(&outcome), space(&outcome));

@@ -11,6 +11,7 @@ use serde_json::json;
 use super::command::{Arguments, SHAPE};
 use super::{Latency, Options, run_load};
 use crate::cluster::{OwnCluster, run_until_interrupted, with_directory};
+use crate::early_end::{in_parts, print_json, watch_for_interrupt};
 use crate::rounds::median;
 
 /// How long each load lasts, by default.
@@ -43,10 +44,8 @@ pub(super) fn run(options: &Arguments, pairs: u32, common: &Common) -> anyhow::R
         print(&format!("garbage   {}", Latency::HEADER));
     }
 
-    let mut measured = Vec::new();
-    for number in 0..pairs {
-        measured.push(measure_pair(options, number, common)?);
-    }
+    watch_for_interrupt()?;
+    let measured = in_parts(0..pairs, |number| measure_pair(options, number, common))?;
 
     let p50 = median_ratio(&measured, |latency| latency.p50_ms);
     let p99 = median_ratio(&measured, |latency| latency.p99_ms);
@@ -57,11 +56,12 @@ pub(super) fn run(options: &Arguments, pairs: u32, common: &Common) -> anyhow::R
                 json!({ "collecting": pair.with_collection, "keeping": pair.without_collection })
             })
             .collect();
-        print(&json!({ "pairs": pairs, "ratio_p50": p50, "ratio_p99": p99 }).to_string());
+        print_json(json!({ "pairs": pairs, "ratio_p50": p50, "ratio_p99": p99 }));
     } else {
         print(&format!(
             "with garbage collection, p50 is {p50:.2} and p99 {p99:.2} times what it is without \
-             (medians of {pairs} pairs)"
+             (medians of {} pairs)",
+            measured.len()
         ));
     }
     Ok(ExitCode::SUCCESS)

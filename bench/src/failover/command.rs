@@ -15,6 +15,7 @@ use super::{
 };
 use crate::benchmark::Results;
 use crate::cluster::{Local, OwnCluster, Shape, with_directory};
+use crate::early_end::{in_parts, print_json, watch_for_interrupt};
 use crate::report::exit_code;
 
 /// The default number of appends that are started per second.
@@ -112,7 +113,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
 
     let (runs, findings) = measure(options, common)?;
     if options.json {
-        print(&as_json(options, &runs, &findings).to_string());
+        print_json(as_json(options, &runs, &findings));
     } else {
         show(options, &runs, &findings);
     }
@@ -123,7 +124,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
 pub(crate) fn results(options: &Arguments, common: &Common) -> anyhow::Result<Results> {
     // `json` turns off the progress lines, which would otherwise be mixed with the results.
     let (runs, findings) = measure(&Arguments { json: true, ..options.clone() }, common)?;
-    let load = format!("runs: {}, appends/s: {}", options.runs, options.rate());
+    let load = format!("runs: {}, appends/s: {}", runs.len(), options.rate());
     Ok(Results::new(NAME, load, &Deaths { runs, findings }))
 }
 
@@ -136,17 +137,19 @@ fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Run>, Fi
         }
     };
 
+    watch_for_interrupt()?;
     with_directory(options.local.data_dir.as_ref(), |directory| {
         options.start_log(directory, common)?.run(|own| {
             let (mut client, cluster) = (own.log_client()?, own.supervisor.cluster());
-            let (mut runs, mut appends) = (Vec::new(), Vec::new());
+            let mut appends = Vec::new();
             say(if options.role == Victim::Storage { storage::HEADER } else { HEADER });
-            for index in 0..options.runs {
+            // An interrupt lets the present run end, so that all nodes are back for the comparison.
+            let runs = in_parts(0..options.runs, |index| {
                 let run = run_once(&mut client, &cluster, options, index, &mut appends)
                     .with_context(|| format!("run {}", index + 1))?;
                 say(&table_row(index + 1, &run));
-                runs.push(run);
-            }
+                Ok(run)
+            })?;
 
             say("reading the log back …");
             Ok((runs, verify(own.layout.open()?, &appends)?))

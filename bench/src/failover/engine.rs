@@ -19,8 +19,9 @@ use super::{Arguments, CATCH_UP, Death, LOAD_BEFORE, median_and_worst};
 use crate::apps::audit::{ClientAnswer, Findings};
 use crate::apps::travel::Travel;
 use crate::benchmark::own_binary;
-use crate::cluster::{Shape, UP_WITHIN, run_until_interrupted};
+use crate::cluster::{Shape, UP_WITHIN, run_and_wind_up};
 use crate::demo::{self, ChangingClient, Protocol, SharedAnswers};
+use crate::early_end;
 use crate::report::exit_code;
 use crate::takeover::{status, until_taken_over};
 
@@ -69,10 +70,10 @@ pub(super) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
 
     let outcome = options.local.with_cluster(Shape::new(2, options.standbys), common, |own| {
         say("  run  roots  evicted ms  takeover ms");
-        run_until_interrupted(measure(own.gateways(), options, &say))
+        run_and_wind_up(measure(own.gateways(), options, &say))
     })?;
     if options.json {
-        print(&as_json(options, &outcome).to_string());
+        early_end::print_json(as_json(options, &outcome));
     } else {
         show(options, &outcome);
     }
@@ -111,16 +112,24 @@ async fn measure(
     }
 
     let mut runs = Vec::new();
+    // An interrupt lets the present run end, so that all engines are back for the audit.
     for number in 1..=options.runs {
-        tokio::time::sleep(LOAD_BEFORE).await;
-        let engine = number as usize % gateways.cluster().engines();
-        let run = fail_engine(&gateways, engine, options.how).await;
-        let run = run.with_context(|| format!("run {number}"))?;
-        let EngineRun { roots, evicted_ms, takeover_ms } = run;
-        say(&format!("{number:>5} {roots:>6} {evicted_ms:>11.1} {takeover_ms:>12.1}"));
-        runs.push(run);
-        wait_until_up(&gateways, UP_WITHIN).await?;
-        tokio::time::sleep(CATCH_UP).await;
+        let measured = async {
+            early_end::check_interrupted()?;
+            tokio::time::sleep(LOAD_BEFORE).await;
+            let engine = number as usize % gateways.cluster().engines();
+            let run = fail_engine(&gateways, engine, options.how).await?;
+            let EngineRun { roots, evicted_ms, takeover_ms } = run;
+            say(&format!("{number:>5} {roots:>6} {evicted_ms:>11.1} {takeover_ms:>12.1}"));
+            runs.push(run);
+            wait_until_up(&gateways, UP_WITHIN).await?;
+            tokio::time::sleep(CATCH_UP).await;
+            anyhow::Ok(())
+        };
+        let measured = measured.await.with_context(|| format!("run {number}"));
+        if early_end::keep(!runs.is_empty(), measured)?.is_none() {
+            break;
+        }
     }
 
     load_goes_on.store(false, Ordering::Release);

@@ -1,6 +1,7 @@
 //! `halfmoon bench log`: durable appends, beside their *floor*, the least time that this network and disk
 //! allow. The floor is 3D + F: the delay D of three messages, and the time F of one flush.
 
+use std::iter::repeat;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use super::{Measured, Measurement, NAME, Single, running};
 use crate::benchmark::Results;
 use crate::calls::{self, CLUSTER_OPTION, Running};
 use crate::cluster::{Local, OwnCluster, Shape, log_files_hint, with_directory};
+use crate::early_end;
 use crate::floors::{Floors, floors};
 use crate::log_client::IDLE_EVERY;
 use crate::report::{Report, local_provenance, publish};
@@ -96,7 +98,7 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
         measure(options, common, directory, say)
     })?;
     if report.json {
-        print(&as_json(options, &measured).to_string());
+        early_end::print_json(as_json(options, &measured));
     } else {
         show(options, &measured);
     }
@@ -126,6 +128,7 @@ fn measure(
     directory: &Path,
     say: fn(&str),
 ) -> anyhow::Result<Measured> {
+    early_end::watch_for_interrupt()?;
     say("measuring the floors D and F …");
     let before = FloorPair::measure(directory, &options.local.settings)?;
 
@@ -146,21 +149,25 @@ fn measure(
     let back_to_back = Measurement::new(1, SIZE_BYTES, &appends);
 
     let mut points = Vec::new();
-    for size in &options.size {
-        for depth in &options.depth {
-            let name = format!("{size} bytes, {depth} in flight");
-            say(&format!("measuring {name} …"));
-            let appends = client.peak(*depth, *size, lasting)?;
-            latencies.push(Interval::new(&name, &appends));
-            points.push(Measurement::new(*depth, *size, &appends));
-        }
+    for (size, depth) in options.size.iter().flat_map(|size| repeat(size).zip(&options.depth)) {
+        let name = format!("{size} bytes, {depth} in flight");
+        say(&format!("measuring {name} …"));
+        let Some(appends) = early_end::keep(true, client.peak(*depth, *size, lasting))? else {
+            break;
+        };
+        latencies.push(Interval::new(&name, &appends));
+        points.push(Measurement::new(*depth, *size, &appends));
     }
 
     drop(client);
     own.supervisor.stop();
 
-    say("measuring the floors again …");
-    let after = FloorPair::measure(directory, &options.local.settings)?;
+    let mut after = None;
+    if early_end::reason().is_none() {
+        say("measuring the floors again …");
+        after = early_end::keep(true, FloorPair::measure(directory, &options.local.settings))?;
+    }
+    let after = after.as_ref().unwrap_or(&before);
     Ok(Measured {
         idle: Single { floors: before.idle.between(after.idle), append: idle },
         back_to_back: Single {

@@ -14,6 +14,7 @@ use crate::apps::work::{Deployed, Operation, Timed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::cluster::Survey;
 use crate::demo::Protocol;
+use crate::early_end::{self, unless_interrupted};
 use crate::load::{Calls, Slowest, quantile_ms};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars, distribution, is_carried};
@@ -64,7 +65,9 @@ impl Benchmark for Options {
 
         let mut measured = Measured { engines: Vec::new(), latencies: Vec::new() };
         for index in 0..gateways.cluster().engines() {
-            let appends = append_on(&gateways, index, Duration::from_secs(self.seconds)).await?;
+            let appends = append_on(&gateways, index, Duration::from_secs(self.seconds));
+            let appends = early_end::keep(index > 0, unless_interrupted(appends).await)?;
+            let Some(appends) = appends else { break };
             // The members remember only their latest flushes, which are those of these appends.
             let number = survey.look_at(&gateways, index).await;
             let floor = number.and_then(|number| survey.append_floor(number));

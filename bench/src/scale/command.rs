@@ -10,6 +10,7 @@ use halfmoon_cluster::settings::{NodeSettings, PollingName};
 use super::{Cluster, NAME, Options, measure, simulate, updates};
 use crate::benchmark::Results;
 use crate::cluster::{Local, OwnCluster, Shape, run_until_interrupted, with_directory};
+use crate::early_end;
 use crate::report::{Report, local_provenance, options_text, publish};
 
 /// The options of the command.
@@ -59,17 +60,14 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
             ..settings.clone()
         };
         let shape = Shape::new(updates::ENGINES, 0);
+        early_end::watch_for_interrupt()?;
         let calls = OwnCluster::start(&directory.join("calls"), shape, &settings, common)?;
         let of_update = calls.run(|own| {
             let usage = own.supervisor.usage();
-            run_until_interrupted(updates::measure(
-                own.gateways(),
-                &*usage,
-                options.objects,
-                3 * lasting,
-            ))
-        })?;
-        Ok((costs, of_update))
+            let measured = updates::measure(own.gateways(), &*usage, options.objects, 3 * lasting);
+            run_until_interrupted(early_end::unless_interrupted(measured))
+        });
+        Ok((costs, early_end::keep(true, of_update)?))
     })?;
     Ok(Results::new(NAME, options_text(options), &simulate(options, costs, of_update)))
 }

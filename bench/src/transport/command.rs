@@ -25,6 +25,7 @@ use super::peer::{self, Peer};
 use super::perftest::{self, Perftest, Server};
 use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, raw, serve};
 use crate::benchmark::Results;
+use crate::early_end::{self, in_parts};
 use crate::load::Slowest;
 use crate::report::page::{Table, digits};
 use crate::rounds::median;
@@ -115,6 +116,7 @@ enum PeerName {
 }
 
 /// A row of the report: one transport with one way to wait for messages. Each round measures it once.
+#[derive(Clone)]
 struct Row {
     /// The transport. `None` means plain sockets, whose ends spin if `polling` is busy, and sleep otherwise.
     transport: Option<TransportKind>,
@@ -136,6 +138,8 @@ struct Report {
     perftest: Result<Perftest, String>,
     /// Whether each end had a processor of its own.
     pinned: bool,
+    /// The number of finished rounds.
+    rounds: usize,
     /// The round trips for each size in each round.
     pings: usize,
 }
@@ -194,7 +198,7 @@ fn print_report(
     }
 
     let mut object = match report {
-        Ok(report) => report.json(options),
+        Ok(report) => report.json(),
         Err(_) if hosts.is_empty() => return,
         Err(error) => json!({ "error": format!("{error:#}") }),
     };
@@ -203,7 +207,7 @@ fn print_report(
         Err(why) => json!({ "skipped": why }),
     };
     object["hosts"] = hosts.iter().map(host).collect();
-    print(&object.to_string());
+    early_end::print_json(object);
 }
 
 impl Arguments {
@@ -218,7 +222,7 @@ pub(crate) fn results(options: &Arguments, address: SocketAddr) -> Results {
     let measured =
         OtherHost::connect(address).and_then(|mut host| measure(options, Some(&mut host)));
     let (summary, rows, figures) = match measured {
-        Ok(report) => (report.summary(), report.table_rows(), report.json(options)),
+        Ok(report) => (report.summary(), report.table_rows(), report.json()),
         Err(error) => (vec![format!("not measured: {error:#}")], Vec::new(), Value::Null),
     };
     let columns = [
@@ -348,10 +352,13 @@ fn measure(options: &Arguments, mut other_host: Option<&mut OtherHost>) -> anyho
     });
     // If lanes have failed, perftest shows whether the network is to blame.
     let route = adapter.as_ref().ok().map(|(_, route)| route.clone());
-    let perftest = adapter.and_then(|adapter| run_perftest(&adapter, other_host));
-    let (checked, pinned) =
+    let perftest = adapter.and_then(|adapter| {
+        early_end::check_interrupted().map_err(|error| error.to_string())?;
+        run_perftest(&adapter, other_host)
+    });
+    let (checked, (rounds, pinned)) =
         measured.map_err(|error| anyhow::anyhow!("{error:#}; {}", perftest_line(&perftest)))?;
-    Ok(Report { rows, skipped, checked, route, perftest, pinned, pings: plan.pings })
+    Ok(Report { rows, skipped, checked, route, perftest, pinned, rounds, pings: plan.pings })
 }
 
 /// Runs the check between two hosts. Returns what it has covered.
@@ -362,14 +369,16 @@ fn run_check(options: &Arguments, host: &mut OtherHost) -> anyhow::Result<Checke
     check::run(&host.start_check()?).context("checking rdma")
 }
 
-/// Measures each row in each round. Returns whether each end had a processor of its own. If both ends spin on
-/// one processor, the benchmark only measures the kernel's time slice.
+/// Measures each row in each round. Returns the number of finished rounds, and whether each end had a
+/// processor of its own. If both ends spin on one processor, the benchmark only measures the kernel's time
+/// slice.
 fn measure_rounds(
     options: &Arguments,
     plan: &Plan,
     rows: &mut [Row],
     mut other_host: Option<&mut OtherHost>,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<(usize, bool)> {
+    early_end::watch_for_interrupt()?;
     let near_adapter = other_host.as_ref().map(|host| processor::candidates(host.local));
     let claim = near_adapter.into_iter().flatten().find_map(Claim::of);
     let (own, of_peer) = match pinning::allowed()[..] {
@@ -378,16 +387,22 @@ fn measure_rounds(
     };
     let _pinned = own.and_then(pin);
 
-    for round in 1..=options.rounds {
-        for row in &mut *rows {
+    let finished = in_parts(1..=options.rounds, |round| {
+        // A round counts only once all rows have it.
+        let mut with_round = rows.to_vec();
+        for row in &mut with_round {
             if !options.json {
                 print(&format!("round {round}: {} …", row.name()));
             }
-            row.measure(plan, &options.rdma, of_peer, other_host.as_deref_mut())
-                .with_context(|| format!("measuring {}", row.name()))?;
+            let measured = row.measure(plan, &options.rdma, of_peer, other_host.as_deref_mut());
+            // Ctrl-C also ends the peer, which makes the measurement fail.
+            early_end::check_interrupted()?;
+            measured.with_context(|| format!("measuring {}", row.name()))?;
         }
-    }
-    Ok(of_peer.is_some() || other_host.is_some())
+        rows.swap_with_slice(&mut with_round);
+        Ok(())
+    })?;
+    Ok((finished.len(), of_peer.is_some() || other_host.is_some()))
 }
 
 impl Row {
@@ -448,7 +463,7 @@ impl Report {
         Some(delays.median_ns() / self.socket_delay_ns(polling, delays.bytes)?)
     }
 
-    fn json(&self, options: &Arguments) -> Value {
+    fn json(&self) -> Value {
         let delay = |delays: &Delays| {
             let (least, most) = spread(delays);
             json!({
@@ -478,7 +493,7 @@ impl Report {
         };
 
         json!({
-            "rounds": options.rounds,
+            "rounds": self.rounds,
             "pings": self.pings,
             "small_message_bytes": RATE_BYTES,
             "ends_on_processors_of_their_own": self.pinned,
@@ -661,6 +676,7 @@ mod tests {
             route: None,
             perftest: Err("no device".to_owned()),
             pinned: false,
+            rounds: 1,
             pings: plan.pings,
         };
         let delays = &report.rows[0].measured.delays[0];
