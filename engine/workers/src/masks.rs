@@ -16,6 +16,7 @@ use std::sync::Mutex;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use halfmoon_channel::ErrorKind;
+use halfmoon_channel::tries::BEFORE_LAST_ERROR;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::give_way;
@@ -134,6 +135,13 @@ impl Masks {
             }
             give_way().await;
         }
+        // By these words, a gateway knows to withhold the error. So they stay, even if one is also a secret.
+        if kind.is_in_doubt() {
+            let words = BEFORE_LAST_ERROR.as_bytes();
+            for (at, _) in error.windows(words.len()).enumerate().filter(|(_, it)| *it == words) {
+                is_secret[at..at + words.len()].fill(false);
+            }
+        }
         replace(error, is_secret).map(|error| kind.mark(error))
     }
 
@@ -215,7 +223,7 @@ fn patterns_of(secret: &[u8]) -> Vec<Vec<u8>> {
     let mut patterns = Vec::from_iter(plain.map(<[u8]>::to_vec));
 
     if (DISTINCT_BYTES..=ENCODED_MAX_BYTES).contains(&secret.len()) {
-        let in_hex = Vec::from_iter(secret.iter().map(|byte| format!("{byte:02x}"))).concat();
+        let in_hex = hex::encode(secret);
         let as_list = format!("{secret:?}");
         patterns.extend([in_hex.into(), as_list.trim_matches(['[', ']']).into()]);
         // Other bytes may come first, as in `user:password`. They decide where the groups of three begin.

@@ -7,6 +7,9 @@ use crate::limits::TEXT_MAX_BYTES;
 /// The most characters of a side effect's name that its error has.
 const NAME_MAX_CHARS: usize = 64;
 
+/// What the error of a side effect that is [`given_up`] says between its name and its last error.
+pub const BEFORE_LAST_ERROR: &str = " is given up, and may have happened: ";
+
 /// The limits of one side effect. 0 stands for no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StepLimits {
@@ -85,13 +88,13 @@ pub fn given_up(name: Option<&[u8]>, last_error: Option<&str>) -> String {
     // A qualified name has its most useful part at the end.
     let name: String =
         name.chars().skip(name.chars().count().saturating_sub(NAME_MAX_CHARS)).collect();
-    let beginning = format!("{name} is given up, and may have happened: ");
+    let beginning = name + BEFORE_LAST_ERROR;
 
     // A traceback has its cause at the end.
     let error = last_error.unwrap_or("its last try has had no result");
     let room = TEXT_MAX_BYTES - ErrorKind::SUFFIX_MAX_BYTES - beginning.len();
-    let end = (error.len().saturating_sub(room)..=error.len()).find_map(|from| error.get(from..));
-    ErrorKind::InDoubt.mark_text(&(beginning + end.unwrap_or_default()))
+    let end = &error[error.ceil_char_boundary(error.len().saturating_sub(room))..];
+    ErrorKind::InDoubt.mark_text(&(beginning + end))
 }
 
 /// The error of a side effect or a wait whose call is cancelled.
