@@ -1,6 +1,7 @@
 //! Serves one connection, with its time limits.
 //!
-//! The gateway has a limited number of *places* for connections ([`Limits::connections`]).
+//! The gateway has a limited number of *places* for connections ([`Limits::connections`]). This file has the
+//! rules for HTTP/1.1, and [`http2`] has their twins.
 //!
 //! | the client | limit | at the limit |
 //! |---|---|---|
@@ -20,7 +21,9 @@
 //! closed its sending side counts as gone, unless it has done so at once ([`HALF_CLOSED_TIMEOUT`]).
 
 mod activity;
+mod http2;
 mod socket;
+mod stream;
 
 use std::convert::Infallible;
 use std::io;
@@ -32,7 +35,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Request, Response};
-use halfmoon_tls::Certificates;
+use halfmoon_tls::{ALPN_HTTP2, Certificates};
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -53,6 +56,7 @@ use super::{IsOtherUser, secure};
 pub(super) use activity::Activity;
 use activity::Phase;
 use socket::{RequestBody, Socket};
+pub(super) use stream::StreamPlaces;
 
 /// The longest head of a request, in bytes.
 const HEAD_MAX_BYTES: usize = 32 * 1024;
@@ -99,7 +103,7 @@ const FIRST_BYTE: &[u8] = b"H";
 /// The time limits of connections, how many there may be, and what they may send.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// The most connections at the same time.
+    /// The most connections at the same time, and the most streams of HTTP/2 in all of them.
     pub(super) connections: usize,
     /// See [`IDLE_TIMEOUT`].
     pub(super) idle: Duration,
@@ -109,6 +113,8 @@ pub(super) struct Limits {
     pub(super) check_every: Duration,
     /// See [`STALL_TIMEOUT`].
     pub(super) stall: Duration,
+    /// See [`http2::RESETS_MAX`].
+    pub(super) resets: usize,
 }
 
 impl Default for Limits {
@@ -119,6 +125,7 @@ impl Default for Limits {
             head: HEAD_TIMEOUT,
             check_every: CHECK_CLIENT_EVERY,
             stall: STALL_TIMEOUT,
+            resets: http2::RESETS_MAX,
         }
     }
 }
@@ -130,6 +137,7 @@ pub(super) struct Service {
     /// The certificates for TLS. `None` means that the connection is not encrypted.
     pub(super) certificates: Option<Certificates>,
     pub(super) is_other_user: Option<IsOtherUser>,
+    pub(super) streams: Arc<StreamPlaces>,
 }
 
 /// Serves a connection's requests until either side ends it.
@@ -150,27 +158,46 @@ pub(super) async fn serve(
 
     let stream = Arc::new(stream);
     let socket = Socket { stream: Arc::clone(&stream), activity: Arc::clone(&activity) };
+    let places = Arc::clone(&service.streams);
+    let begin = async {
+        let (client, handler) = begin_tls(socket, service, &limits).await?;
+        let is_http2 = match &client {
+            Client::Secure(socket) => socket.get_ref().1.alpn_protocol() == Some(ALPN_HTTP2),
+            Client::Plain(_) => http2::has_preface(&stream, &activity, &limits).await.ok()?,
+        };
+        Some((client, handler, is_http2))
+    };
     let begun = tokio::select! {
         biased;
-        begun = begin_tls(socket, service, &limits) => begun,
+        begun = begin => begun,
         () = activity.close.notified() => None,
         () = until_last_request(&mut stopped) => None,
     };
-    let Some((client, handler)) = begun else { return };
+    let Some((client, handler, is_http2)) = begun else { return };
 
-    activity.begin(Phase::Idle);
-    let is_secure = matches!(client, Client::Secure(_));
-    let connection =
-        HttpConnection { stream: &stream, handler, limits, activity: &activity, is_secure };
-    let end = match client {
-        Client::Secure(socket) => connection.serve_requests(*socket, &mut stopped).await,
-        Client::Plain(socket) => connection.serve_requests(socket, &mut stopped).await,
+    let end = if is_http2 {
+        let origin = stream.peer_addr().ok().map(Origin);
+        let shared = http2::Connection::new(handler, origin, limits, places, Arc::clone(&activity));
+        // These futures are boxed, so that a connection with HTTP/1.1 does not take their memory.
+        match client {
+            Client::Secure(socket) => Box::pin(shared.serve_requests(*socket, &mut stopped)).await,
+            Client::Plain(socket) => Box::pin(shared.serve_requests(socket, &mut stopped)).await,
+        }
+    } else {
+        activity.begin(Phase::Idle);
+        let is_secure = matches!(client, Client::Secure(_));
+        let connection =
+            HttpConnection { stream: &stream, handler, limits, activity: &activity, is_secure };
+        match client {
+            Client::Secure(socket) => connection.serve_requests(*socket, &mut stopped).await,
+            Client::Plain(socket) => connection.serve_requests(socket, &mut stopped).await,
+        }
     };
 
     // If the connection were closed while data is unread, the system would throw away the answer as well.
     let has_unread = {
         let state = activity.state();
-        state.has_unread_body || state.phase == Phase::ReceivingHead
+        state.has_unread_body || matches!(state.phase, Phase::ReceivingHead | Phase::Streams)
     };
     if end == End::Finished
         && has_unread
@@ -216,7 +243,7 @@ async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<
         if !secure::is_tls(&socket.stream).await? {
             return Ok((Client::Plain(socket), service.handler.refusing(secure::needs_tls())));
         }
-        let acceptor = TlsAcceptor::from(certificates.current().https_server());
+        let acceptor = TlsAcceptor::from(certificates.current().https_server_with_http2());
         let socket = acceptor.accept(socket).await?;
         Ok((Client::Secure(Box::new(socket)), service.handler))
     };
@@ -232,7 +259,7 @@ async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<
     }
 }
 
-/// A connection with a client that sends HTTP, with or without TLS.
+/// A connection with a client that sends HTTP/1.1, with or without TLS.
 struct HttpConnection<'a> {
     stream: &'a TcpStream,
     handler: Handler,

@@ -1,4 +1,4 @@
-//! The HTTP/1.1 server of an engine, on threads of its own.
+//! The server of an engine for HTTP/1.1 and HTTP/2, on threads of its own.
 //!
 //! `routes::ROUTES` lists all requests, and the right that each needs. `docs/operating/http.md` says what
 //! clients may rely on.
@@ -62,7 +62,7 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use self::connection::{Limits, Service};
+use self::connection::{Limits, Service, StreamPlaces};
 use self::ending::EngineState;
 use self::handler::Handler;
 use self::room::Room;
@@ -189,7 +189,8 @@ impl Gateway {
             let handler = Handler::new(&context, &room, routes, state_receiver.clone());
             let (certificates, is_other_user) =
                 (context.certificates.clone(), context.is_other_user);
-            let service = Service { handler, certificates, is_other_user };
+            let streams = StreamPlaces::new(limits.connections);
+            let service = Service { handler, certificates, is_other_user, streams };
             let stopped = stopped.clone();
             runtime.spawn(accept::accept_connections(listener, service, limits, stopped));
             Ok::<_, GatewayError>(address)

@@ -23,7 +23,8 @@ use super::answer::Problem;
 #[derive(Clone, Debug)]
 pub(super) struct Room {
     memory: Arc<Budget>,
-    /// The connections on which clients may wait for calls. All others are soon free again.
+    /// The connections on which clients may wait for calls. All others are soon free again. A stream of
+    /// HTTP/2 counts as a connection here.
     connections: Arc<Budget>,
     metrics: Arc<Metrics>,
 }

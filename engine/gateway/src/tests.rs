@@ -3,6 +3,7 @@
 mod access;
 mod calls;
 mod connections;
+mod http2;
 mod invocations;
 mod parameters;
 mod requests;
@@ -66,6 +67,7 @@ struct Setup {
     memory: Option<Arc<Budget>>,
     tokens: Option<Arc<Tokens>>,
     certificates: Option<Certificates>,
+    is_other_user: Option<IsOtherUser>,
     has_admin_address: bool,
     /// Whether the engine has not seen the end of the log yet.
     is_starting: bool,
@@ -121,11 +123,14 @@ impl Fixture {
             peers: setup.peers,
             tokens: setup.tokens,
             certificates: setup.certificates,
+            is_other_user: setup.is_other_user,
             ..usual
         };
         let admin = setup.has_admin_address.then_some(ANY_PORT);
         let addresses = Addresses { http: ANY_PORT, admin };
-        let gateway = Gateway::start_with_limits(addresses, context, setup.limits).unwrap();
+        // The start blocks, which the thread of an async test must not do.
+        let start = move || Gateway::start_with_limits(addresses, context, setup.limits).unwrap();
+        let gateway = thread::spawn(start).join().unwrap();
         Self {
             gateway: Some(gateway),
             is_secure,

@@ -19,6 +19,11 @@ use crate::lanes::LaneConfig;
 use crate::name::{Content, Name};
 use crate::{TlsError, WatchedFiles, renewal};
 
+/// The name of HTTP/1.1 in the handshake of TLS (ALPN).
+pub const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// The name of HTTP/2 there.
+pub const ALPN_HTTP2: &[u8] = b"h2";
+
 /// The certificates in a directory, as they are now.
 #[derive(Clone)]
 pub struct Certificates {
@@ -95,6 +100,7 @@ pub struct LoadedCertificates {
     /// The content of `crl.pem`.
     pub(crate) revoked: Vec<CertificateRevocationListDer<'static>>,
     https_server: Arc<ServerConfig>,
+    https_server_with_http2: Arc<ServerConfig>,
     https_client: Arc<ClientConfig>,
     /// What the certificate says; `None` if it is damaged.
     content: Option<Content>,
@@ -131,7 +137,9 @@ impl LoadedCertificates {
                 versions.with_no_client_auth().with_single_cert(chain.clone(), key.clone_key())
             })
             .map_err(|error| unusable(directory.join(CERTIFICATE), &error))?;
-        https_server.alpn_protocols = vec![b"http/1.1".to_vec()];
+        https_server.alpn_protocols = vec![ALPN_HTTP1.to_vec()];
+        let mut with_http2 = https_server.clone();
+        with_http2.alpn_protocols.insert(0, ALPN_HTTP2.to_vec());
 
         let https_client = client_that_trusts(Arc::clone(&trusted), revoked.clone())
             .map_err(|error| unusable(directory.join(REVOKED), &error))?;
@@ -151,6 +159,7 @@ impl LoadedCertificates {
             ca_certificates,
             revoked,
             https_server: Arc::new(https_server),
+            https_server_with_http2: Arc::new(with_http2),
             https_client,
             content,
             lanes,
@@ -193,6 +202,12 @@ impl LoadedCertificates {
     #[must_use]
     pub fn https_server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.https_server)
+    }
+
+    /// Like [`Self::https_server`], for a server that also speaks HTTP/2, and prefers it.
+    #[must_use]
+    pub fn https_server_with_http2(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.https_server_with_http2)
     }
 
     /// The settings for a client that trusts the authority of the cluster.

@@ -26,7 +26,9 @@ use std::io;
 use std::path::PathBuf;
 
 pub use authority::{Authority, CertificateRequest};
-pub use certificates::{Certificates, LoadedCertificates, https_client, provider};
+pub use certificates::{
+    ALPN_HTTP1, ALPN_HTTP2, Certificates, LoadedCertificates, https_client, provider,
+};
 pub use chain::Expiry;
 pub use flaws::Flaw;
 pub use lanes::{LaneConfig, Session, explain, is_refusal, tls_error};

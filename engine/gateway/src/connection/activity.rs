@@ -27,6 +27,18 @@ pub(super) enum Phase {
     Answering,
     /// The client sends data that is thrown away.
     Discarding,
+    /// The client speaks HTTP/2, so its [`Streams`] say what it does.
+    Streams,
+}
+
+/// The streams of a connection with HTTP/2.
+#[derive(Debug)]
+pub(super) struct Streams {
+    pub(super) open: usize,
+    /// How many of the open ones the client has held up for [`SLOW_AFTER`].
+    pub(super) slow: usize,
+    /// When the last one has ended. Pings do not count, so they keep no idle connection open.
+    pub(super) since: Instant,
 }
 
 #[derive(Debug)]
@@ -44,6 +56,7 @@ pub(super) struct State {
     pub(super) is_flushed: bool,
     /// Whether the first byte of the next answer was sent early, to find out whether the client has gone.
     pub(super) has_sent_first_byte: bool,
+    pub(super) streams: Streams,
 }
 
 /// The state of one connection, shared with the task that accepts connections.
@@ -64,14 +77,16 @@ impl State {
 
 impl Default for Activity {
     fn default() -> Self {
+        let since = Instant::now();
         let state = State {
             phase: Phase::Idle,
-            since: Instant::now(),
+            since,
             checked_after: Duration::ZERO,
             was_seen_open: false,
             has_unread_body: false,
             is_flushed: true,
             has_sent_first_byte: false,
+            streams: Streams { open: 0, slow: 0, since },
         };
         Self { state: Mutex::new(state), close: Notify::new() }
     }
@@ -84,7 +99,9 @@ impl Activity {
         match state.phase {
             Phase::Idle | Phase::Discarding => Some(state.since),
             Phase::Waiting if !state.has_unread_body => None,
-            Phase::ReceivingHead | Phase::Waiting | Phase::Answering => {
+            Phase::Streams if state.streams.slow < state.streams.open => None,
+            Phase::Streams if state.is_flushed => Some(state.streams.since),
+            Phase::ReceivingHead | Phase::Waiting | Phase::Answering | Phase::Streams => {
                 Some(state.since + SLOW_AFTER).filter(|slow_since| *slow_since <= Instant::now())
             }
         }
@@ -112,6 +129,13 @@ impl Activity {
         self.state().begin(phase);
     }
 
+    /// The client has begun HTTP/2.
+    pub(super) fn begin_streams(&self) {
+        let mut state = self.state();
+        state.begin(Phase::Streams);
+        state.streams.since = state.since;
+    }
+
     /// When the connection has to be checked next, unless its phase changes first.
     pub(super) fn next_check(&self, limits: &Limits) -> Instant {
         let state = self.state();
@@ -123,6 +147,10 @@ impl Activity {
             }
             Phase::Answering => limits.stall,
             Phase::Discarding => DISCARD_TIMEOUT,
+            Phase::Streams if !state.is_flushed => limits.stall,
+            Phase::Streams if state.streams.open == 0 => return state.streams.since + limits.idle,
+            // Open streams check themselves.
+            Phase::Streams => return Instant::now() + limits.idle.max(SLOW_AFTER),
         };
         state.since + time_limit
     }

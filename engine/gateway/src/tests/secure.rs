@@ -77,6 +77,25 @@ fn requests_over_tls_are_answered_and_others_are_refused() {
     assert!(plain.body.contains("https://"), "{}", plain.body);
 }
 
+#[tokio::test]
+async fn a_client_chooses_http2_in_the_handshake_and_is_refused_without_tls() {
+    let identity = Identity::new();
+    let setup = Setup { certificates: identity.certificates(), ..Setup::default() };
+    let fixture = Fixture::start(setup, echo);
+    let address = fixture.addresses().http;
+    let connect = async || tokio::net::TcpStream::connect(address).await.unwrap();
+
+    let mut config = halfmoon_tls::https_client(Some(&identity.0.path().join("ca.pem"))).unwrap();
+    Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
+    let connector = tokio_rustls::TlsConnector::from(config);
+    let socket = connector.connect(address.ip().into(), connect().await).await.unwrap();
+    let (client, long) = (http2::Client::over(socket).await, "x".repeat(2 << 20));
+    assert!(client.call(long.clone()).whole().await.unwrap().body == long);
+
+    let plain = http2::Client::over(connect().await).await;
+    assert_eq!(plain.call("in").whole().await.unwrap().code(), "needs_tls");
+}
+
 #[test]
 fn the_connection_of_a_client_that_does_not_begin_tls_in_time_is_closed() {
     let identity = Identity::new();
