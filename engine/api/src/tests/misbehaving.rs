@@ -1,5 +1,5 @@
-//! The client against servers that misbehave. Python's clients and the command run the same cases, which are
-//! in `misbehaving.json`.
+//! The client against servers that misbehave. The clients for Python and C and the command run the same
+//! cases, which are in `misbehaving.json`.
 //!
 //! Each of its `answers` is given to the requests in `to`, or else to all. `{id}`, `{key}`, `{call}` and
 //! `{length}` are filled in. `framing` replaces the header with the length. "Earlier" means before 0.7.0.
@@ -17,6 +17,7 @@
 //! Its `proxies` are settings of a real nginx, behind which the cases run again. `loses` says why a call may
 //! then be unknown.
 
+mod cases;
 mod nginx;
 mod requests;
 mod routes;
@@ -26,10 +27,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cases::{Answer, Cases, GIVE_UP_AFTER, Id, KEY, Network, block_on, cases};
 use halfmoon_wire::broken;
-use serde::Deserialize;
 use serde_json::{Value, json};
-use server::{AT_ONCE, Kind, PROBE, Server, Trouble};
+use server::{AT_ONCE, Kind, Server, Trouble};
 
 use crate::client::{Resolver, Servers};
 use crate::functions::DeployQuery;
@@ -37,62 +38,8 @@ use crate::invocations::{CancelQuery, ResumeQuery, Selection};
 use crate::objects::Batch;
 use crate::{Client, Error, Request};
 
-/// A client that has not recovered by then waits for the timeout of a call, which is longer.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
-const KEY: &str = "order-17";
-
-#[derive(Deserialize)]
-struct Cases {
-    call: String,
-    answers: Vec<Answer>,
-    ids: Vec<Id>,
-    networks: Vec<Network>,
-    routes: Vec<routes::Route>,
-    proxies: Vec<nginx::Proxy>,
-}
-
-#[derive(Clone, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Answer {
-    about: String,
-    is: String,
-    /// A part of the error's text.
-    says: Option<String>,
-    /// What the answer may be instead. nginx gives each body a length, and may have repeated the request.
-    #[serde(rename = "behind_nginx")]
-    _behind_nginx: Option<String>,
-    to: Option<Vec<String>>,
-    head: Vec<String>,
-    framing: Option<Vec<String>>,
-    body: String,
-}
-
-#[derive(Deserialize)]
-struct Id {
-    function: String,
-    key: String,
-    id: String,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Network {
-    about: String,
-    addresses: Vec<Kind>,
-    #[serde(default)]
-    is_one_name: bool,
-    then: Option<Trouble>,
-    #[serde(default)]
-    idle_ms: u64,
-}
-
-fn cases() -> Cases {
-    serde_json::from_str(include_str!("misbehaving.json")).unwrap()
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
-}
+/// What follows the address in the settings of nginx.
+const NGINX_LISTENS: &str = "";
 
 /// Sends each request with its own type, and as the command does for `--json`.
 macro_rules! send_each {
@@ -166,10 +113,7 @@ async fn send_all(
 #[test]
 fn only_the_answer_of_an_engine_to_this_request_counts() {
     let Cases { call, answers, .. } = cases();
-    for mut case in answers {
-        for text in case.head.iter_mut().chain([&mut case.body]) {
-            *text = text.replace("{call}", &call);
-        }
+    for case in answers {
         let server = Server::answering(case.clone());
         let results = block_on(send_all(&Client::from(server.address), &call, &case));
         assert!(!results.is_empty(), "{}", case.about);
@@ -281,14 +225,7 @@ fn run_in(case: &Network) {
     }
     std::thread::sleep(Duration::from_millis(case.idle_ms));
     round("second");
-
-    let lost = Vec::from_iter(servers.iter().flat_map(Server::lost));
-    assert!(lost.len() <= 1, "{}: {lost:?}", case.about);
-    if !matches!(case.then, Some(Trouble::MovesAndShowsPage | Trouble::Refuses)) {
-        assert!(lost.iter().all(|path| path == PROBE), "{}: {lost:?}", case.about);
-    }
-    let calls: usize = servers.iter().map(Server::calls).sum();
-    assert_eq!(calls, 2 * (1 + AT_ONCE), "{}", case.about);
+    case.check(&servers);
 }
 
 #[test]

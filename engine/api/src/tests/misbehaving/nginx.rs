@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use super::GIVE_UP_AFTER;
+use super::{GIVE_UP_AFTER, NGINX_LISTENS};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -61,7 +61,7 @@ impl Nginx {
         let settings = include_str!("nginx.conf")
             .replace("FIRST", &engine.to_string())
             .replace("SECOND", &engine.to_string())
-            .replace("PORT", &address.port().to_string())
+            .replace("PORT", &format!("{} {NGINX_LISTENS}", address.port()))
             .replace("HAS", &proxy.has);
         fs::write(directory.path().join("nginx.conf"), settings).unwrap();
         let mut command = Command::new(program);

@@ -140,7 +140,8 @@ impl Server {
         }
         for (stream, last) in &mut state.connections {
             match trouble {
-                Trouble::Closes => stream.shutdown(Shutdown::Both).unwrap(),
+                // A connection that has begun with HTTP/2 is closed already.
+                Trouble::Closes => drop(stream.shutdown(Shutdown::Both)),
                 Trouble::Repeats => stream.write_all(last.as_bytes()).unwrap(),
                 Trouble::DropsPackets | Trouble::MovesAndDropsPackets => {
                     drop_packets(&SockRef::from(&*stream));
@@ -210,6 +211,14 @@ fn serve(
     let mut reader = BufReader::new(stream);
     while let Some(request) = read_request(&mut reader) {
         let (mut state, is_probe) = (shared.lock().unwrap(), request.path == PROBE);
+        // The server hangs up on the preface of HTTP/2, as an earlier engine does, unless it hangs.
+        if request.method == "PRI" && state.answers_from == usize::MAX {
+            state.lost.push(request.path);
+            drop(state);
+            return io::copy(&mut reader, &mut io::sink()).map(drop);
+        } else if request.method == "PRI" {
+            return Ok(());
+        }
         state.probes += usize::from(is_probe);
         let answer = if let Some(answer) = &state.answer {
             if request.path != "/v1/openapi.json" {
