@@ -16,8 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-#[cfg(test)]
-pub(crate) use answers::id_of;
+pub use answers::id_of;
 pub use credentials::{Credentials, Token};
 use error::Failure;
 pub use error::{Error, ErrorReply, NotSent, SetupError};
@@ -93,6 +92,14 @@ impl Client {
     pub fn spread(self) -> Self {
         let spread = Spread::new(self.servers.current().len());
         Self { spread: Some((Mutex::new(spread), Instant::now())), ..self }
+    }
+
+    /// Lets all requests to an engine share one connection with HTTP/2. Without this, each request under way
+    /// has a connection of its own. So it has at a server that does not speak HTTP/2.
+    #[must_use]
+    pub fn multiplex(self) -> Self {
+        self.servers.multiplex();
+        self
     }
 
     /// Sends a request, and waits for its answer. The engines are tried one after the other, until one shows

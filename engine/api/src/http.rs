@@ -1,12 +1,13 @@
-//! A small client for HTTP/1.1 and HTTPS, which keeps connections alive. Its errors say whether a request may
-//! have had an effect.
+//! A small client for HTTP and HTTPS, which keeps connections alive. Its errors say whether a request may
+//! have had an effect. It speaks HTTP/1.1, unless it is told to try HTTP/2.
 
+mod links;
 mod patience;
 mod stopwatch;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -21,6 +22,7 @@ use hyper::header::{
 };
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use links::Links;
 use patience::{FRESH_FOR, PROBE_EVERY, Watch};
 pub(crate) use patience::{Patience, SilentProbe};
 pub use stopwatch::Stopwatch;
@@ -30,6 +32,7 @@ use tokio::net::TcpStream;
 use tokio::runtime::{self, Handle};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 
@@ -93,6 +96,7 @@ impl fmt::Display for Server {
 pub struct Client {
     server: Server,
     idle: Mutex<Vec<Idle>>,
+    links: Links,
     /// The lane version that the server has last named; 0 if it was never asked.
     pub(crate) lane_version: AtomicU16,
     /// Whether the id of a call has ever followed from its key at this server.
@@ -112,6 +116,9 @@ struct Connection {
 
 /// Its type is hidden, so HTTP and TLS are compiled here, and not again in each package that sends requests.
 type Connecting<'a> = Pin<Box<dyn Future<Output = Result<Connection, RequestError>> + Send + 'a>>;
+
+/// Says why an answer does not count.
+type Check<'a> = &'a (dyn Fn(&Reply) -> Result<(), String> + Sync);
 
 /// A connection that waits for its next request.
 #[derive(Debug)]
@@ -164,6 +171,9 @@ pub enum RequestError {
     /// took effect is unknown.
     #[error("the connection broke before the answer: {0}")]
     Unknown(hyper::Error),
+    /// The same in HTTP/2, where it may also be only the request's stream that has broken.
+    #[error("the connection broke before the answer: {0}")]
+    Reset(h2::Error),
     /// No answer came in time. Whether the request took effect is unknown.
     #[error("no answer within {0:?}")]
     Timeout(Duration),
@@ -205,6 +215,7 @@ impl Client {
         Self {
             server: server.into(),
             idle: Mutex::new(Vec::new()),
+            links: Links::default(),
             lane_version: AtomicU16::new(0),
             has_id_followed: AtomicBool::new(false),
             checked_until: Mutex::new(None),
@@ -218,6 +229,11 @@ impl Client {
         self.server.address
     }
 
+    /// Lets all requests share one connection with HTTP/2, if the server speaks that.
+    pub(crate) fn multiplex(&self) {
+        self.links.are_wanted.store(true, Ordering::Relaxed);
+    }
+
     /// Sends a request and waits for the whole answer, whoever gives it.
     pub async fn send(&self, call: Call<'_>) -> Result<Reply, RequestError> {
         self.send_with(call, Patience::Unlimited, &|_| Ok(())).await
@@ -228,11 +244,18 @@ impl Client {
         &self,
         call: Call<'_>,
         patience: Patience,
-        check: &(dyn Fn(&Reply) -> Result<(), String> + Sync),
+        check: Check<'_>,
     ) -> Result<Reply, RequestError> {
         let (timeout, watch) = (call.timeout, patience.watch(call.body.len()));
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         let user = User { process: std::process::id(), runtime: Handle::current().id(), watch };
+        // A link begins with a probe.
+        if self.links.are_wanted.load(Ordering::Relaxed)
+            && patience != Patience::Unprobed
+            && let Some(reply) = self.try_link(&call, (user, patience, deadline), check).await?
+        {
+            return Ok(reply);
+        }
         let mut request = self.build(call)?;
 
         // A server may have closed an idle connection. Each such try uses one up, so the loop ends.
@@ -405,18 +428,25 @@ impl Client {
     fn connect(&self, patience: Patience, watch: Watch) -> Connecting<'_> {
         Box::pin(async move {
             let address = self.server.address;
-            let not_sent = |cause| self.not_sent(cause);
-            let stream = patience.step(TcpStream::connect(address)).await.map_err(not_sent)?;
-            stream.set_nodelay(true).map_err(not_sent)?;
-            if let Err(error) = watch.begin(&stream) {
-                tracing::debug!(%error, "the system does not watch the connection to {address}");
-            }
+            let stream = self.open(patience, watch).await?;
             match &self.server.https {
                 None => begin_http(stream, address).await,
                 // This future is large, and most connections do without it. So it is boxed.
                 Some(https) => Box::pin(begin_https(stream, address, https, patience)).await,
             }
         })
+    }
+
+    /// Opens a connection of TCP.
+    async fn open(&self, patience: Patience, watch: Watch) -> Result<TcpStream, RequestError> {
+        let address = self.server.address;
+        let not_sent = |cause| self.not_sent(cause);
+        let stream = patience.step(TcpStream::connect(address)).await.map_err(not_sent)?;
+        stream.set_nodelay(true).map_err(not_sent)?;
+        if let Err(error) = watch.begin(&stream) {
+            tracing::debug!(%error, "the system does not watch the connection to {address}");
+        }
+        Ok(stream)
     }
 }
 
@@ -438,13 +468,24 @@ async fn begin_https(
     https: &Https,
     patience: Patience,
 ) -> Result<Connection, RequestError> {
+    begin_http(begin_tls(stream, address, https, patience, &[]).await?, address).await
+}
+
+/// Begins TLS on a connection, and offers these protocols.
+async fn begin_tls(
+    stream: TcpStream,
+    address: SocketAddr,
+    https: &Https,
+    patience: Patience,
+    protocols: &[&[u8]],
+) -> Result<TlsStream<TcpStream>, RequestError> {
     let connector = TlsConnector::from(Arc::clone(&https.config));
+    let connector = connector.with_alpn(protocols.iter().map(|name| name.to_vec()).collect());
     let stream = patience.step(connector.connect(https.name.clone(), stream)).await;
-    let not_sent = |cause| match halfmoon_tls::tls_error(&cause) {
+    stream.map_err(|cause| match halfmoon_tls::tls_error(&cause) {
         Some(error) => RequestError::Insecure { address, why: explain(error) },
         None => RequestError::NotSent { address, cause },
-    };
-    begin_http(stream.map_err(not_sent)?, address).await
+    })
 }
 
 /// Begins HTTP on a connection.

@@ -45,6 +45,10 @@ pub mod tables;
 mod tests;
 mod words;
 
+// The tests of the client for C play engines with this.
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub use client::id_of;
 #[cfg(feature = "client")]
 pub use client::{
     Client, Credentials, Error, ErrorReply, NotSent, Outcome, Request, Returned, SetupError, Token,

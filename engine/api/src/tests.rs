@@ -3,6 +3,8 @@
 mod answers;
 #[cfg(feature = "client")]
 mod client;
+#[cfg(feature = "client")]
+mod links;
 #[cfg(all(feature = "client", target_os = "linux"))]
 mod misbehaving;
 mod openapi;

@@ -164,7 +164,8 @@ pub(super) fn follows(call: &str, function: &str, key: &str) -> bool {
 }
 
 /// The id that engines give to the call with this key.
-pub(crate) fn id_of(function: &str, key: &str) -> String {
+#[must_use]
+pub fn id_of(function: &str, key: &str) -> String {
     let namespace = if function.contains('.') { "" } else { "default." };
     let mut hasher = blake3::Hasher::new_derive_key("halfmoon root");
     for part in [&[namespace, function].concat(), key] {

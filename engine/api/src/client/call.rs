@@ -36,21 +36,37 @@ impl Client {
         key: &str,
         input: impl Into<Bytes>,
     ) -> Result<Bytes, Error> {
+        match self.call_within(function, key, input, Duration::MAX).await? {
+            Outcome::Returned(returned) => Ok(returned.result),
+            Outcome::Running(_) => unreachable!("this deadline never comes"),
+        }
+    }
+
+    /// Like [`Self::call`], with a deadline. If the call goes on after that, the outcome says so. The engine
+    /// keeps the deadline, so a silent one delays the end by some seconds.
+    pub async fn call_within(
+        &self,
+        function: &str,
+        key: &str,
+        input: impl Into<Bytes>,
+        within: Duration,
+    ) -> Result<Outcome, Error> {
         let function = match self.namespace.as_ref().filter(|_| !function.contains('.')) {
             Some(namespace) => &format!("{namespace}.{function}"),
             None => function,
         };
-        let request = Request::invoke(function, input).key(key).deadline(DEADLINE_DEFAULT);
+        let mut request = Request::invoke(function, input).key(key);
 
-        let (mut retries, mut may_have_begun, mut id) = (Retries::new(), false, None);
+        let (mut retries, mut may_have_begun, mut id) = (Retries::new(within), false, None);
         loop {
+            request = request.deadline(DEADLINE_DEFAULT.min(retries.left));
             let failure = match self.try_send(&request).await {
-                Ok(Outcome::Returned(returned)) => return Ok(returned.result),
-                Ok(Outcome::Running(call)) => {
+                Ok(Outcome::Running(call)) if !retries.time_left().is_zero() => {
                     (may_have_begun, id) = (true, Some(call.id));
                     retries.after_answer().await;
                     continue;
                 }
+                Ok(outcome) => return Ok(outcome),
                 Err(failure) => failure,
             };
 
@@ -74,11 +90,30 @@ impl Client {
 struct Retries {
     pause: Duration,
     failing_since: Option<Instant>,
+    began: Instant,
+    within: Duration,
+    /// The time until the deadline, at the end of the last pause.
+    left: Duration,
 }
 
 impl Retries {
-    const fn new() -> Self {
-        Self { pause: PAUSE_FIRST, failing_since: None }
+    fn new(within: Duration) -> Self {
+        Self {
+            pause: PAUSE_FIRST,
+            failing_since: None,
+            began: Instant::now(),
+            within,
+            left: within,
+        }
+    }
+
+    fn time_left(&self) -> Duration {
+        self.within.saturating_sub(self.began.elapsed())
+    }
+
+    async fn wait(&mut self, pause: Duration) {
+        sleep(pause).await;
+        self.left = self.time_left();
     }
 
     fn next_pause(&mut self) -> Duration {
@@ -88,15 +123,18 @@ impl Retries {
 
     async fn after_answer(&mut self) {
         self.failing_since = None;
-        sleep(self.next_pause()).await;
+        let pause = self.next_pause().min(self.time_left());
+        self.wait(pause).await;
     }
 
     /// Returns `false` at once if there is no point in a further request.
     async fn after_failure(&mut self, failure: &Failure) -> bool {
+        let pause = failure.pause(self.next_pause());
         let goes_on = may_pass(&failure.error)
+            && pause < self.time_left()
             && self.failing_since.get_or_insert(Instant::now()).elapsed() < RETRY_FOR;
         if goes_on {
-            sleep(failure.pause(self.next_pause())).await;
+            self.wait(pause).await;
         }
         goes_on
     }

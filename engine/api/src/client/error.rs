@@ -267,6 +267,7 @@ impl From<RequestError> for Error {
             RequestError::Insecure { address, why } => NotSent::Insecure { address, why },
             RequestError::Malformed(error) => NotSent::Malformed(error.to_string()),
             RequestError::Unknown(_)
+            | RequestError::Reset(_)
             | RequestError::Timeout(_)
             | RequestError::TooLong
             | RequestError::Foreign { .. } => {

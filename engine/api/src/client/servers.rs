@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::{IpAddr, ToSocketAddrs};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -31,13 +32,15 @@ struct Entry {
     /// `None` if the entry is an address.
     resolver: Option<Resolver>,
     clients: Mutex<Vec<Arc<http::Client>>>,
+    /// Whether the clients try HTTP/2.
+    is_multiplexed: AtomicBool,
 }
 
 impl Servers {
     /// Each entry has its present addresses, and a resolver if it is a name.
     pub(crate) fn new(entries: impl IntoIterator<Item = (Vec<Server>, Option<Resolver>)>) -> Self {
         let entry = |(servers, resolver)| {
-            let entry = Entry { resolver, clients: Mutex::default() };
+            let entry = Entry { resolver, clients: Mutex::default(), is_multiplexed: false.into() };
             entry.move_to(servers);
             Arc::new(entry)
         };
@@ -61,6 +64,12 @@ impl Servers {
         let mut all = Vec::new();
         self.entries.iter().for_each(|entry| all.extend_from_slice(&entry.clients()));
         all
+    }
+
+    /// Lets the clients try HTTP/2, also those of later addresses.
+    pub(super) fn multiplex(&self) {
+        self.entries.iter().for_each(|entry| entry.is_multiplexed.store(true, Ordering::Relaxed));
+        self.current().iter().for_each(|client| client.multiplex());
     }
 
     /// Resolves all names again, unless that was just done.
@@ -106,6 +115,9 @@ impl Entry {
         clients.retain(|client| servers.iter().any(|server| server.address == client.address()));
         servers.retain(|server| clients.iter().all(|client| client.address() != server.address));
         clients.extend(servers.into_iter().map(|server| Arc::new(http::Client::new(server))));
+        if self.is_multiplexed.load(Ordering::Relaxed) {
+            clients.iter().for_each(|client| client.multiplex());
+        }
     }
 }
 
