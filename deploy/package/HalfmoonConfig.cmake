@@ -1,16 +1,20 @@
-# The installed library, as the target Halfmoon::halfmoon.
+# The installed libraries: Halfmoon::halfmoon for functions, and Halfmoon::client for programs that call them.
 
-if(NOT TARGET Halfmoon::halfmoon)
+function(halfmoon_add_library target file)
     # /lib may be a link to /usr/lib.
-    get_filename_component(halfmoon_prefix "${CMAKE_CURRENT_LIST_DIR}" REALPATH)
-    get_filename_component(halfmoon_prefix "${halfmoon_prefix}/../../.." ABSOLUTE)
+    get_filename_component(prefix "${CMAKE_CURRENT_LIST_DIR}" REALPATH)
+    get_filename_component(prefix "${prefix}/../../.." ABSOLUTE)
 
-    add_library(Halfmoon::halfmoon INTERFACE IMPORTED)
-    # The library has its own copies of some functions of libm. So the host's libm comes first.
-    set_target_properties(Halfmoon::halfmoon PROPERTIES
-        INTERFACE_INCLUDE_DIRECTORIES "${halfmoon_prefix}/include"
-        INTERFACE_LINK_LIBRARIES
-            "-Wl,--push-state,--no-as-needed,-lm,--pop-state;${halfmoon_prefix}/lib/libhalfmoon_c.a;m;pthread;dl"
-        INTERFACE_LINK_OPTIONS "LINKER:--gc-sections")
-    unset(halfmoon_prefix)
-endif()
+    if(NOT TARGET ${target})
+        add_library(${target} INTERFACE IMPORTED)
+        # The library has its own copies of some functions of libm. So the host's libm comes first.
+        set_target_properties(${target} PROPERTIES
+            INTERFACE_INCLUDE_DIRECTORIES "${prefix}/include"
+            INTERFACE_LINK_LIBRARIES
+                "-Wl,--push-state,--no-as-needed,-lm,--pop-state;${prefix}/lib/${file};m;pthread;dl"
+            INTERFACE_LINK_OPTIONS "LINKER:--gc-sections")
+    endif()
+endfunction()
+
+halfmoon_add_library(Halfmoon::halfmoon libhalfmoon_c.a)
+halfmoon_add_library(Halfmoon::client libhalfmoon_c_client.a)

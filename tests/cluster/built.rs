@@ -14,10 +14,17 @@ pub(crate) fn example(name: &str) -> PathBuf {
     profile().join("examples").join(name)
 }
 
-/// The static library for C. Each set of features has its own, and the newest is of the present sources.
+/// The static library for functions in C.
 pub(crate) fn c_library() -> PathBuf {
-    let builds = fs::read_dir(profile().join("build/halfmoon-c")).unwrap();
-    let libraries = builds.map(|build| build.unwrap().path().join("out/libhalfmoon_c.a"));
+    static_library("halfmoon-c")
+}
+
+/// The static library of a package. Each set of features has its own, and the newest is of the present
+/// sources.
+pub(crate) fn static_library(package: &str) -> PathBuf {
+    let builds = fs::read_dir(profile().join("build").join(package)).unwrap();
+    let file = format!("out/lib{}.a", package.replace('-', "_"));
+    let libraries = builds.map(|build| build.unwrap().path().join(&file));
     let dated = libraries.filter_map(|path| Some((path.metadata().ok()?.modified().ok()?, path)));
     dated.max().expect("cargo builds the library with the tests").1
 }

@@ -1,5 +1,6 @@
-//! Functions in C and C++: new projects, and how mistakes are named.
+//! C and C++: new projects, how mistakes are named, and the client.
 
+mod client;
 mod manual;
 mod releases;
 
@@ -8,7 +9,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::built::c_library;
+use crate::built::{c_library, static_library};
 use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
 use crate::waiting::until;
@@ -219,14 +220,24 @@ fn make_project(project: &Path, language: &str, variables: &[(&str, &str)], opti
 
 /// Lays out the files of `halfmoon-dev` below a prefix.
 fn install(prefix: &Path) {
-    let for_cmake = prefix.join("lib/cmake/Halfmoon");
-    fs::create_dir_all(&for_cmake).unwrap();
-    symlink(c_library(), prefix.join("lib/libhalfmoon_c.a")).unwrap();
-    symlink(in_tree("ffi/c/include"), prefix.join("include")).unwrap();
-    for name in ["HalfmoonConfig.cmake", "HalfmoonConfigVersion.cmake"] {
+    for folder in ["include", "lib/cmake/Halfmoon", "lib/pkgconfig"] {
+        fs::create_dir_all(prefix.join(folder)).unwrap();
+    }
+    for (package, headers) in [("halfmoon-c", "ffi/c"), ("halfmoon-c-client", "ffi/client")] {
+        let link = |file: &Path, to| symlink(file, prefix.join(to).join(file.file_name().unwrap()));
+        link(&static_library(package), "lib").unwrap();
+        for header in fs::read_dir(in_tree(headers).join("include")).unwrap() {
+            link(&header.unwrap().path(), "include").unwrap();
+        }
+    }
+    for (folder, name) in [
+        ("lib/cmake/Halfmoon", "HalfmoonConfig.cmake"),
+        ("lib/cmake/Halfmoon", "HalfmoonConfigVersion.cmake"),
+        ("lib/pkgconfig", "halfmoon-client.pc"),
+    ] {
         let file = fs::read_to_string(in_tree("deploy/package").join(name)).unwrap();
-        fs::write(for_cmake.join(name), file.replace("@VERSION@", env!("CARGO_PKG_VERSION")))
-            .unwrap();
+        let file = file.replace("@VERSION@", env!("CARGO_PKG_VERSION"));
+        fs::write(prefix.join(folder).join(name), file).unwrap();
     }
 }
 

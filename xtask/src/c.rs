@@ -22,7 +22,8 @@ pub(crate) fn lint() -> anyhow::Result<Tally> {
         });
         let mut command = Command::new(NAME);
         command.current_dir(root()).arg("--quiet").args(paths);
-        has_passed &= succeeds(command.args(["--", standard, "-Iffi/c/include"]))?;
+        command.args(["--", standard, "-Iffi/c/include", "-Iffi/client/include"]);
+        has_passed &= succeeds(&mut command)?;
     }
     Ok(Tally::of(NAME, has_passed))
 }

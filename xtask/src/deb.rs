@@ -1,7 +1,7 @@
 //! `cargo xtask deb`: packages for Debian and Ubuntu, and an archive for other systems.
 //!
 //! The package `halfmoon` has the program and what an operator needs, and `halfmoon-dev` has what functions
-//! in C and C++ need. The archive has all of it.
+//! and clients in C and C++ need. The archive has all of it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,9 +17,18 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("dpkg-deb", "dpkg"),
     ("install", "coreutils"),
     ("strip", "binutils"),
+    ("objcopy", "binutils"),
     ("gzip", "gzip"),
     ("tar", "tar"),
 ];
+
+/// The libraries of `halfmoon-dev`. Each has a package, a folder, and headers with this name.
+const LIBRARIES: [[&str; 3]; 2] =
+    [["halfmoon-c", "ffi/c", "halfmoon"], ["halfmoon-c-client", "ffi/client", "halfmoon_client"]];
+
+/// The symbols of Rust's standard library that each of them exports. They are weak in that of the client, so
+/// that one program can link both.
+const IN_EACH_LIBRARY: [&str; 3] = ["rust_eh_personality", "*EMPTY_PANIC", "*ARGV_INIT_ARRAY"];
 
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
@@ -60,14 +69,16 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
         "dist",
         &arguments.training,
     )?;
-    let of_library = ["build", "--profile=dist", "--quiet", "--package=halfmoon-c"];
-    if !succeeds(cargo().args(of_library))? {
-        return Ok(false);
+    // Together, each library would get the features that the other one needs.
+    for [package, ..] in LIBRARIES {
+        if !succeeds(cargo().args(["build", "--profile=dist", "--quiet", "--package", package]))? {
+            return Ok(false);
+        }
     }
 
     let packages = Packages::new(&folder, version)?;
     let program = packages.pack_program(&program)?;
-    let library = packages.pack_library(&target().join("dist/libhalfmoon_c.a"))?;
+    let library = packages.pack_libraries(&target().join("dist"))?;
     let archive = packages.pack_archive()?;
     for file in [program, library, archive] {
         println!("{}", file.display());
@@ -117,7 +128,7 @@ impl Packages {
             "Depends: {depends}\nProvides: {provides}\n\
              Recommends: libibverbs1, ibverbs-providers\nDescription: {text}\n"
         );
-        self.add_licences("halfmoon", ".")?;
+        self.add_licences("halfmoon", &["."])?;
         self.pack_tree("halfmoon", &fields, &["postinst", "prerm", "postrm"])
     }
 
@@ -143,17 +154,24 @@ impl Packages {
         Ok(fs::remove_dir_all(generated)?)
     }
 
-    /// Packs the library for functions in C and C++, with its headers, and files for pkg-config and CMake.
-    fn pack_library(&self, library: &Path) -> anyhow::Result<PathBuf> {
+    /// Packs the libraries in the folder `built`, with their headers, and files for pkg-config and CMake.
+    fn pack_libraries(&self, built: &Path) -> anyhow::Result<PathBuf> {
         let tree = self.folder.join("halfmoon-dev");
-        install("644", library, &tree.join("usr/lib/libhalfmoon_c.a"))?;
-        for header in ["halfmoon.h", "halfmoon.hpp"] {
-            let from = root().join("ffi/c/include").join(header);
-            install("644", &from, &tree.join("usr/include").join(header))?;
+        for [package, source, name] in LIBRARIES {
+            let library = format!("lib{}.a", package.replace('-', "_"));
+            install("644", &built.join(&library), &tree.join("usr/lib").join(library))?;
+            for header in ["h", "hpp"].map(|end| format!("include/{name}.{end}")) {
+                install("644", &root().join(source).join(&header), &tree.join("usr").join(header))?;
+            }
         }
+
+        let mut weaken = Command::new("objcopy");
+        weaken.arg("--wildcard").args(IN_EACH_LIBRARY.map(|it| format!("--weaken-symbol={it}")));
+        must_run(weaken.arg(tree.join("usr/lib/libhalfmoon_c_client.a")))?;
 
         for (folder, name, version) in [
             ("pkgconfig", "halfmoon.pc", &*self.version),
+            ("pkgconfig", "halfmoon-client.pc", &*self.version),
             ("cmake/Halfmoon", "HalfmoonConfig.cmake", ""),
             // CMake takes only numbers.
             ("cmake/Halfmoon", "HalfmoonConfigVersion.cmake", env!("CARGO_PKG_VERSION")),
@@ -165,20 +183,21 @@ impl Packages {
             fs::remove_file(file)?;
         }
 
-        let text = "Headers and static library for functions in C and C++";
+        let text = "Headers and static libraries for functions and clients in C and C++";
         let fields = format!("Section: libdevel\nDepends: libc6-dev\nDescription: {text}\n");
-        self.add_licences("halfmoon-dev", "ffi/c")?;
+        self.add_licences("halfmoon-dev", &LIBRARIES.map(|[_, source, _]| source))?;
         self.pack_tree("halfmoon-dev", &fields, &[])
     }
 
-    /// Adds our licence to the tree `name`, and those of what the crate in `source` links.
-    fn add_licences(&self, name: &str, source: &str) -> anyhow::Result<()> {
+    /// Adds our licence to the tree `name`, and those of what the crates in `sources` link.
+    fn add_licences(&self, name: &str, sources: &[&str]) -> anyhow::Result<()> {
         let docs = self.folder.join(format!("{name}/usr/share/doc/{name}"));
         for (from, to) in [("LICENSE-MIT", "copyright"), ("LICENSE-APACHE", "LICENSE-APACHE")] {
             install("644", &root().join(from), &docs.join(to))?;
         }
         let file = self.folder.join(notices::FILE);
-        fs::write(&file, notices::of(&root().join(source))?)?;
+        let texts = sources.iter().map(|source| notices::of(&root().join(source)));
+        fs::write(&file, texts.collect::<anyhow::Result<Vec<_>>>()?.join("\n"))?;
         install("644", &file, &docs.join(notices::FILE))?;
         Ok(fs::remove_file(file)?)
     }

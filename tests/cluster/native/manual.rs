@@ -21,7 +21,7 @@ fn pages_below(folder: &Path) -> Vec<PathBuf> {
 }
 
 /// The blocks of a language, each with the number of its first line.
-fn blocks(page: &str, language: &str) -> Vec<(usize, String)> {
+pub(super) fn blocks(page: &str, language: &str) -> Vec<(usize, String)> {
     let (mut lines, mut blocks) = ((2..).zip(page.lines()), Vec::new());
     while let Some((first, _)) =
         lines.find(|(_, line)| line.trim().strip_prefix("```") == Some(language))
@@ -43,7 +43,11 @@ fn check(page: &Path, [language, compiler, standard]: [&str; 3]) -> bool {
     let compile = || {
         let mut command = Command::new(compiler);
         command.args(STRICT).args([standard, "-Wno-unused-function", "-I"]).arg(&template);
-        command.arg("-I").arg(in_tree("ffi/c/include"));
+        command
+            .arg("-I")
+            .arg(in_tree("ffi/c/include"))
+            .arg("-I")
+            .arg(in_tree("ffi/client/include"));
         command
     };
     let names = ["app", "test"].map(|stem| format!("{stem}.{language}"));

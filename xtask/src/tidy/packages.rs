@@ -74,6 +74,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-crash", Unsafe { files: 3 }, &[]),
     package("halfmoon", Impure, &["halfmoon-api", "halfmoon-channel", "halfmoon-crash"]),
     package("halfmoon-c", Unsafe { files: 7 }, &["halfmoon", "halfmoon-channel", "halfmoon-crash"]),
+    package("halfmoon-c-client", Unsafe { files: 2 }, &["halfmoon-api"]),
     package("halfmoon-connections", Impure, &[]),
     package("halfmoon-postgres", Impure, &["halfmoon", "halfmoon-connections"]),
     node("halfmoon-sequencer", &["halfmoon-order"]),
