@@ -82,9 +82,12 @@ fn orders_survive_a_switch_a_new_version_and_kills_while_they_wait() {
             let path = "/v1/tables/payments/resolve?key=4D";
             post(dev.engines[1], path, &[], value).await.unwrap().status
         };
-        assert_eq!(resolve("paid").await, 200);
-        assert_eq!(resolve("paid").await, 200);
-        assert_eq!(resolve("declined").await, 409);
+        for unreadable in ["", "paid", "7"] {
+            assert_eq!(resolve(unreadable).await, 400);
+        }
+        assert_eq!(resolve(r#""paid""#).await, 200);
+        assert_eq!(resolve(r#""paid""#).await, 200);
+        assert_eq!(resolve(r#""declined""#).await, 409);
         assert!(dev.stop());
     });
 }

@@ -97,6 +97,10 @@ pub(super) async fn resolve(
             Err(Problem::new(ErrorCode::TableRefused, why)
                 .hint("declare a table with Table::watched"))
         }
+        Ok(Resolved::Unreadable(why)) => Err(Problem::bad_request(format!(
+            "table {table} cannot read this value: {why}"
+        ))
+        .hint("the promise is not resolved. A text in JSON has quotes, and a number has none")),
         Ok(Resolved::Unavailable(why)) => Err(Problem::unavailable(why)),
         Ok(Resolved::Unsure(why)) => Err(unsure(&why)),
         Err(Unanswered::Late | Unanswered::Stopped) => Err(unsure("the engine has not answered")),

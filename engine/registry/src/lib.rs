@@ -11,6 +11,7 @@ pub mod names;
 mod queue;
 mod record;
 mod registry;
+mod values;
 pub mod variables;
 pub mod walls;
 mod webhook;

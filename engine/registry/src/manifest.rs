@@ -155,6 +155,10 @@ pub struct TableDecl {
     /// Whether functions can wait on the table's objects. Such a table is transactional.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub watched: bool,
+    /// The kinds of values that the program may be able to read from a watched table, such as `integer`.
+    /// Without any, it reads all. No engine's state depends on them, so older ones may skip them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reads: Vec<String>,
     /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,

@@ -266,7 +266,8 @@ impl Registry {
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
             let watched = last.filter(|_| !renews).map_or(table.watched, |last| last.watched);
             let auto = table.auto || self.auto_namespaces.contains(&deploy.namespace);
-            let next = TableDecl { transactional, watched, auto, ..table.clone() };
+            let next =
+                TableDecl { transactional, watched, auto, reads: Vec::new(), ..table.clone() };
             if last != Some(&next) || !exists {
                 settings.push((seq, next));
             }

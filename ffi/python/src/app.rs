@@ -23,6 +23,8 @@ struct TableSettings {
     prefer: Option<String>,
     transactional: bool,
     watched: bool,
+    #[pyo3(attribute("_reads"))]
+    reads: Vec<String>,
     store: Option<String>,
 }
 
@@ -106,7 +108,7 @@ fn table(settings: &TableSettings) -> PyResult<Table> {
     };
     let table = if settings.transactional { table.transactional() } else { table };
     let table = if let Some(secret) = &settings.store { table.store(secret) } else { table };
-    Ok(if settings.watched { table.watched() } else { table })
+    Ok(if settings.watched { table.watched().reads(&settings.reads) } else { table })
 }
 
 /// The value that a word stands for.

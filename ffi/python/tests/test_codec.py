@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 import halfmoon as hm
-from halfmoon._codec import Unfit, codec_of
+from halfmoon._codec import Unfit, codec_of, kinds_read_by
 
 T = TypeVar("T")
 UserId = NewType("UserId", int)
@@ -249,3 +249,40 @@ def test_an_input_cannot_set_a_computed_field() -> None:
     assert discounted.cents == 1
     with pytest.raises(Unfit, match="cents"):
         codec_of(Priced, "it", "input").encode(discounted)
+
+
+SAMPLES = {
+    "string": [b'"a"', b'"7"'],
+    "text": [b"a", b"[a", b" "],
+    "integer": [b"7"],
+    "number": [b"7.0", b"7e0"],
+    "boolean": [b"true"],
+    "array": [b"[]", b"[7]"],
+    "object": [b"{}", b'{"a":7}'],
+    "null": [b"null"],
+    "empty": [b""],
+}
+
+
+@dataclass
+class Plain:
+    a: int = 0
+
+
+@pytest.mark.parametrize(
+    "hint", [None, bool, int, float, str, int | None, str | list[int], set[int], dict[str, Any], Plain]
+)
+def test_a_table_declares_exactly_the_kinds_of_values_that_it_reads(hint: object) -> None:
+    def reads(data: bytes) -> bool:
+        try:
+            codec_of(hint, "it", "table").decode(data)
+        except hm.Invalid:
+            return False
+        return True
+
+    assert kinds_read_by(hint) == {kind for kind, samples in SAMPLES.items() if any(map(reads, samples))}
+
+
+@pytest.mark.parametrize("hint", [bytes, Any, int | Any, Decimal, Literal["a"], pydantic.RootModel[int]])
+def test_a_table_of_any_other_type_declares_no_kinds(hint: object) -> None:
+    assert kinds_read_by(hint) is None

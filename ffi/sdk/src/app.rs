@@ -75,6 +75,7 @@ pub struct Table {
     pub(crate) order: Order,
     pub(crate) transactional: bool,
     pub(crate) watched: bool,
+    pub(crate) reads: Vec<String>,
     pub(crate) prefer: Option<Prefer>,
     pub(crate) store: Option<String>,
 }
@@ -89,6 +90,7 @@ impl Table {
             order: Order::default(),
             transactional: false,
             watched: false,
+            reads: Vec::new(),
             prefer: None,
             store: None,
         }
@@ -125,6 +127,14 @@ impl Table {
     #[must_use]
     pub fn watched(self) -> Self {
         Self { watched: true, ..self.transactional() }
+    }
+
+    /// Names the kinds of values that the program may be able to read. If the table is watched, engines
+    /// refuse others for its promises. Typed tables do this by themselves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reads(self, kinds: &[impl AsRef<str>]) -> Self {
+        Self { reads: kinds.iter().map(|kind| kind.as_ref().to_owned()).collect(), ..self }
     }
 
     /// Keeps the table's objects in PostgreSQL. The secret with this name has the address, and must be set

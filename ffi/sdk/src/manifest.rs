@@ -107,8 +107,11 @@ fn table(table: &Table) -> String {
         Prefer::Time => "time",
         Prefer::Space => "space",
     };
+    let kinds: Vec<String> = table.reads.iter().map(|kind| text(kind)).collect();
+    let reads =
+        (table.watched && !kinds.is_empty()).then(|| format!(",\"reads\":[{}]", kinds.join(",")));
     format!(
-        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}{}}}",
+        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}{}{}}}",
         text(&table.name),
         text(table.protocol.name()),
         text(order),
@@ -116,6 +119,7 @@ fn table(table: &Table) -> String {
         text(prefer),
         if table.prefer == Some(Prefer::Time) { ",\"auto\":true" } else { "" },
         if table.watched { ",\"watched\":true" } else { "" },
+        reads.unwrap_or_default(),
         table.store.as_ref().map(|store| format!(",\"store\":{}", text(store))).unwrap_or_default(),
     )
 }

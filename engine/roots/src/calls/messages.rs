@@ -322,6 +322,8 @@ pub enum Resolved {
     UnknownTable,
     /// The table is not watched.
     NotWatched,
+    /// No version of the programs that declare the table reads the value, for this reason.
+    Unreadable(String),
     /// The log cannot take the value now.
     Unavailable(String),
     /// The value may be in the log, or may still get there.

@@ -1,19 +1,31 @@
 """Values as bytes. The type chooses the encoding: `bytes` stay as they are, and all else is JSON."""
 
 import contextlib
+import dataclasses
 import json
+import types
 import typing
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from halfmoon._errors import Invalid
-from halfmoon._forms import Form, Forms, Use
+from halfmoon._forms import MAPPINGS, SEQUENCES, SETS, Form, Forms, Use
+from halfmoon._hints import is_typed_dict, is_union
 from halfmoon._json import MADE_NAME, Mismatch, check_parts, check_same, formatter, parse, text_of
-from halfmoon._models import plain_with_secrets
+from halfmoon._models import is_of_pydantic, plain_with_secrets
 
 T = TypeVar("T")
 
 _text_with_secrets = formatter(plain_with_secrets)
+
+# The kinds of values that a table of each simple type reads. A text needs no quotes there.
+KINDS: dict[object, set[str]] = {
+    types.NoneType: {"null", "empty"},
+    bool: {"boolean"},
+    int: {"integer"},
+    float: {"integer", "number"},
+    str: {"string", "text", "integer", "number", "boolean", "null", "empty"},
+}
 
 
 class Codec(NamedTuple, Generic[T]):
@@ -71,6 +83,24 @@ def codec_of(hint: object, what: str, use: Use = "input") -> Codec[Any]:
             raise Invalid(f"{what} is not valid: {error}") from None
 
     return Codec(encode, decode)
+
+
+def kinds_read_by(hint: Any) -> set[str] | None:
+    """The kinds of values that a table of a type may read, in the words of a manifest. `None`: any."""
+    kind, arguments = typing.get_origin(hint) or hint or types.NoneType, typing.get_args(hint)
+    if kind is typing.Annotated:
+        return kinds_read_by(arguments[0])
+    if is_union(hint):
+        members = [kinds_read_by(argument) for argument in arguments]
+        return None if None in members else {it for kinds in members for it in kinds or ()}
+    if kind in SEQUENCES or kind in SETS:
+        return {"array"}
+    # The validators of a model may take anything.
+    if not isinstance(kind, type) or hasattr(kind, "model_validate_json") or is_of_pydantic(kind):
+        return None
+    if kind in MAPPINGS or is_typed_dict(kind) or dataclasses.is_dataclass(kind):
+        return {"object"}
+    return KINDS.get(kind)
 
 
 def is_structure(data: bytes) -> bool:

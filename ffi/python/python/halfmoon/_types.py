@@ -19,7 +19,7 @@ from typing import (
     overload,
 )
 
-from halfmoon._codec import Codec, codec_of
+from halfmoon._codec import Codec, codec_of, kinds_read_by
 from halfmoon._errors import Fail, Invalid, Retry, Unreadable
 from halfmoon._hints import names_of_caller, resolve
 from halfmoon._models import has_fields
@@ -87,6 +87,10 @@ class Table(Generic[T]):
     @cached_property
     def _codec(self) -> Codec[T]:
         return codec_of(resolve(self._values, self._names), f"a value of table {self.name}", "table")
+
+    @cached_property
+    def _reads(self) -> list[str]:
+        return sorted(kinds_read_by(resolve(self._values, self._names)) or ())
 
     @cached_property
     def _has_fields(self) -> bool:

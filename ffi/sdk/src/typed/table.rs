@@ -195,8 +195,9 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
 
     /// Waits for a promise, as [`Ctx::promise`] does. Returns `None` if the deadline comes first.
     ///
-    /// If the value has another type, each attempt fails until `halfmoon table put` corrects it, or the call
-    /// is moved to a version that reads it.
+    /// A client cannot resolve it with a value that is not JSON, or that does not fit a `bool`, a number or a
+    /// `String`. If the value still has another type, each attempt fails until `halfmoon table put` corrects
+    /// it, or the call is moved to a version that reads it.
     pub fn promise<C: FunctionCtx>(
         self,
         ctx: &'a mut C,
@@ -263,6 +264,19 @@ impl<T> fmt::Debug for JsonTable<T> {
 
 impl<T> From<JsonTable<T>> for Table {
     fn from(table: JsonTable<T>) -> Self {
-        Self::new(table.name)
+        Self::new(table.name).reads(kinds_of::<T>())
+    }
+}
+
+/// The kinds of values that may be a `T`. A table that is only written needs no `Deserialize`, so this goes
+/// by the name of the type. Any type that it does not know may read all JSON.
+fn kinds_of<T>() -> &'static [&'static str] {
+    match std::any::type_name::<T>() {
+        "bool" => &["boolean"],
+        "u8" | "u16" | "u32" | "u64" | "u128" | "usize" | "i8" | "i16" | "i32" | "i64" | "i128"
+        | "isize" => &["integer"],
+        "f32" | "f64" => &["integer", "number"],
+        "alloc::string::String" => &["string"],
+        _ => &["string", "integer", "number", "boolean", "array", "object", "null"],
     }
 }

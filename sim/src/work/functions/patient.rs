@@ -145,7 +145,9 @@ impl Client {
         let is_own = match self.ask(|reply| Command::Resolve(request, reply)).await {
             Some(Resolved::Yes { .. }) => true,
             Some(Resolved::Otherwise) => false,
-            Some(refused @ (Resolved::UnknownTable | Resolved::NotWatched)) => {
+            Some(
+                refused @ (Resolved::UnknownTable | Resolved::NotWatched | Resolved::Unreadable(_)),
+            ) => {
                 self.work.report(NO_FAULT, format!("the promise of {order}: {refused:?}"));
                 return false;
             }

@@ -231,6 +231,9 @@ pub(crate) async fn resolve(base: &Rc<Base>, request: Resolve) -> Resolved {
         Some(declared) if !declared.watched => return Resolved::NotWatched,
         Some(_) => {}
     }
+    if let Err(why) = base.registry.borrow().check_value(&table, &value) {
+        return Resolved::Unreadable(why);
+    }
 
     let (promise, value) = (Object { table, key }, Value::from(value));
     let try_resolve = async || {
