@@ -45,8 +45,9 @@ tests:
       - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_wake_backlog_seconds{job="halfmoon",instance="e1"}', values: '0 90 0 2x997' }
       - { series: 'halfmoon_schedules_blocked{job="halfmoon",instance="e1"}', values: '0 1 1 0x997' }
-      - { series: 'halfmoon_roots_failed_total{job="halfmoon",instance="e1"}', values: '0+1x1000' }
-      - { series: 'halfmoon_roots_finished_total{job="halfmoon",instance="e1"}', values: '0+100x1000' }
+      - { series: 'halfmoon_function_errors_total{job="halfmoon",instance="e1",function="f"}', values: '0+1x1000' }
+      - { series: 'halfmoon_function_calls_total{job="halfmoon",instance="e1",function="f"}', values: '0+100x1000' }
+      - { series: 'halfmoon_function_failed_attempts_total{job="halfmoon",instance="e1",function="f"}', values: '0+20x1000' }
       - { series: 'halfmoon_roots_taken_over_unfinished{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_workers_died_total{job="halfmoon",instance="e1"}', values: '1x1000' }
       - { series: 'halfmoon_workers_killed_total{job="halfmoon",instance="e1"}', values: '0x1000' }
@@ -339,8 +340,14 @@ tests:
   - name: calls fail, and functions crash
     interval: 15s
     input_series:
-      - { series: 'halfmoon_roots_failed_total{job="halfmoon",instance="e1"}', values: '0+2x200' }
-      - { series: 'halfmoon_roots_finished_total{job="halfmoon",instance="e1"}', values: '0+10x200' }
+      # A busy function does not hide one whose calls all fail.
+      - { series: 'halfmoon_function_errors_total{job="halfmoon",instance="e1",function="busy"}', values: '0x200' }
+      - { series: 'halfmoon_function_calls_total{job="halfmoon",instance="e1",function="busy"}', values: '0+1000x200' }
+      - { series: 'halfmoon_function_errors_total{job="halfmoon",instance="e1",function="crash"}', values: '0+2x200' }
+      - { series: 'halfmoon_function_calls_total{job="halfmoon",instance="e1",function="crash"}', values: '0+2x200' }
+      - { series: 'halfmoon_function_failed_attempts_total{job="halfmoon",instance="e1",function="crash"}', values: '0+20x200' }
+      - { series: 'halfmoon_function_calls_total{job="halfmoon",instance="e1",function="renew"}', values: '5x200' }
+      - { series: 'halfmoon_function_failed_attempts_total{job="halfmoon",instance="e1",function="renew"}', values: '0+1x200' }
       - { series: 'halfmoon_workers_died_total{job="halfmoon",instance="e1"}', values: '0+1x200' }
       - { series: 'halfmoon_workers_killed_total{job="halfmoon",instance="e1"}', values: '0x200' }
     promql_expr_test:
@@ -348,7 +355,8 @@ tests:
       - expr: 'ALERTS{alertstate="firing"}'
         eval_time: 30m
         exp_samples:
-          - { labels: 'ALERTS{alertname="HalfmoonCallsFail",alertstate="firing",severity="warning"}', value: 1 }
+          - { labels: 'ALERTS{alertname="HalfmoonCallsFail",alertstate="firing",severity="warning",function="crash"}', value: 1 }
+          - { labels: 'ALERTS{alertname="HalfmoonAttemptsFail",alertstate="firing",severity="warning",function="renew"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonWorkersDie",alertstate="firing",severity="warning",instance="e1"}', value: 1 }
 
   - name: the calls of a lost engine do not end

@@ -233,13 +233,24 @@ groups:
 
       - alert: HalfmoonCallsFail
         expr: |
-          sum by (cluster) (rate(halfmoon_roots_failed_total[10m]))
-            / sum by (cluster) (rate(halfmoon_roots_finished_total[10m])) > 0.1
+          sum by (cluster, function) (rate(halfmoon_function_errors_total[10m]))
+            / sum by (cluster, function) (rate(halfmoon_function_calls_total[10m])) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value | humanizePercentage }} of the calls end with an error of their function.'
+          summary: '{{ $value | humanizePercentage }} of the calls of {{ $labels.function }} fail, or are given up.'
           help: docs/operating/alerts.md#halfmooncallsfail
+
+      - alert: HalfmoonAttemptsFail
+        # Calls that are tried again have no end yet, so the alert above does not count them.
+        expr: |
+          sum by (cluster, function) (rate(halfmoon_function_failed_attempts_total[5m])) > 0
+            unless sum by (cluster, function) (rate(halfmoon_function_calls_total[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Attempts of {{ $labels.function }} keep failing, and none of its calls ends.
+          help: docs/operating/alerts.md#halfmoonattemptsfail
 
       - alert: HalfmoonCallsNotTakenOver
         expr: halfmoon_roots_taken_over_unfinished > 0

@@ -17,7 +17,7 @@ pub(crate) enum Node {
     /// LOG END is the last position of the log that the node has. WATERMARK is the position up to which it
     /// has flushed the epoch's log.
     ///
-    /// With --server, an engine makes the list, which needs a token with the right `admin`. If `server` is
+    /// With --server, an engine makes the list, which needs a token with the right `read`. If `server` is
     /// only a setting, and no engine makes the list, the command reads the metadata itself.
     List(Target),
     /// Make a spare storage node a further member.
@@ -46,7 +46,7 @@ pub(crate) enum Node {
     /// NEW is a spare until it becomes a member. Then it copies the state from the others. Appends go on
     /// meanwhile, and only wait for a moment when the epoch changes. OLD may be down already. If it runs,
     /// stop it once NEW has everything. OLD never becomes a member again. The next node can be replaced once
-    /// NEW has everything. In a cluster with tokens, pass one with the right `admin` (--token), so that the
+    /// NEW has everything. In a cluster with tokens, pass one with the right `read` (--token), so that the
     /// command can ask the engines whether they reach NEW.
     ///
     /// The command waits until NEW has everything. Ctrl-C ends the command, but not the change. Run the

@@ -33,8 +33,9 @@ pub(crate) struct TokenAdd {
     /// A name for the token. Logs show the name, and never the token.
     pub(crate) name: String,
 
-    /// What the token's holder may do: invoke (call functions), resolve (resolve promises), cancel (cancel
-    /// calls), deploy, publish (deploy public webhooks, too), metrics (read metrics), admin (everything).
+    /// What the token's holder may do: read (look at calls, tables and the cluster), invoke (call functions),
+    /// resolve (resolve promises), cancel (cancel calls), deploy, publish (deploy public webhooks, too),
+    /// metrics (read metrics), admin (everything).
     #[arg(long, value_delimiter = ',', required = true)]
     pub(crate) rights: Vec<Right>,
 

@@ -48,7 +48,7 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
     std::fs::write(&file, format!("{ci}\n")).unwrap();
     let answer = run_with(&format!("@{}", file.display()), &order);
     assert_eq!(text(&answer.stdout), "1\n", "{}", text(&answer.stderr));
-    assert!(text(&run_with(&ci, &["status"]).stderr).contains("`admin`"));
+    assert!(text(&run_with(&ci, &["status"]).stderr).contains("`read`"));
     assert!(run_with(&root, &["status"]).status.success());
 
     // Only an administrator of its namespace sees the input of a call, or finds it by a short id.
@@ -58,7 +58,7 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
     let [full, brief] = [&root, &ci].map(|token| text(&run_with(token, &show).stdout));
     assert!(full.contains("caller: token ci") && full.contains("input: "), "{full}");
     assert!(brief.contains("result: 2") && !brief.contains("input"), "{brief}");
-    for (token, expected) in [(&ci, "needs the right `admin`"), (&other, "no unfinished or recent")]
+    for (token, expected) in [(&ci, "needs the right `read`"), (&other, "no unfinished or recent")]
     {
         let refused = text(&run_with(token, &["invocations", "show", &full[..8]]).stderr);
         assert!(refused.contains(expected), "{refused}");

@@ -302,7 +302,7 @@ pub enum Lanes {
 }
 
 /// Asks an engine which storage nodes it is connected to. In a cluster with tokens, this needs a token with
-/// the right `admin`.
+/// the right `read`.
 pub async fn storage_lanes(engine: &NodeEntry, credentials: &Credentials) -> Lanes {
     let address = engine.admin.or(engine.gateway);
     let server = address.and_then(|address| engine_server(credentials, engine, address).ok());

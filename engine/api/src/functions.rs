@@ -287,6 +287,62 @@ pub struct DeclaredTable {
 pub struct Functions {
     /// The functions.
     pub functions: Vec<Function>,
+    /// With `calls`: the upper bounds of the functions' `buckets`, in µs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub bounds_us: Vec<u64>,
+    /// With `calls`: the engines whose counts are missing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unanswered: Vec<crate::history::SilentEngine>,
+}
+
+/// The query of a request for the functions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct FunctionsQuery {
+    /// Adds what has become of the calls of each function, on all engines.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub calls: bool,
+}
+
+/// What has become of the calls of a function. Each engine counts the ends since its start. A call that a
+/// function makes and waits for in its own attempt counts as a part of that function.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct FunctionCalls {
+    /// The calls that have ended, or were given up.
+    pub ended: u64,
+    /// Those of them that have had an error that is not expected, or were given up.
+    pub errors: u64,
+    /// How many of them have taken up to each of `bounds_us`, and longer than the one before. The last number
+    /// is for all longer calls.
+    pub buckets: Vec<u64>,
+    /// Whether ends are missing, because an engine has too many functions to count each.
+    pub partial: bool,
+    /// The suspended calls that wait.
+    pub waiting: u64,
+    /// The suspended calls that wait for their next attempt.
+    pub retrying: u64,
+    /// The suspended calls that are parked.
+    pub parked: u64,
+    /// The calls that have failed unnoticed.
+    pub unnoticed: u64,
+    /// The problems of the status that are about this function's failures.
+    pub problems: Vec<String>,
+}
+
+impl FunctionCalls {
+    /// Adds what another engine has counted. Each engine knows all suspended calls, so those are not added.
+    pub fn add(&mut self, other: &Self) {
+        let buckets = self.buckets.iter_mut().zip(&other.buckets);
+        let sums = [(&mut self.ended, &other.ended), (&mut self.errors, &other.errors)];
+        buckets.chain(sums).for_each(|(own, other)| *own = own.saturating_add(*other));
+        self.partial |= other.partial;
+        self.problems.extend_from_slice(&other.problems);
+        self.problems.sort();
+        self.problems.dedup();
+    }
 }
 
 /// A function in its current version.
@@ -319,6 +375,9 @@ pub struct Function {
     /// Whether only other functions and its schedule can start the function.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_private: bool,
+    /// What has become of the function's calls, if the request asks for that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub calls: Option<FunctionCalls>,
 }
 
 /// The schedules that the caller may see.

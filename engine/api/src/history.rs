@@ -68,7 +68,7 @@ pub struct History {
     /// The input, if it is JSON.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "even_null")]
     pub input: Option<Value>,
-    /// The input, if it is other text in UTF-8, or JSON with a number that 64 bits do not hold.
+    /// The input, if it is other text in UTF-8, or JSON with a number whose digits would change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub input_text: Option<String>,
     /// The input, if it is not UTF-8.

@@ -22,7 +22,7 @@ words! {
         Retrying = "retrying",
         /// Too many attempts have failed. The invocation waits to be resumed or cancelled.
         Parked = "parked",
-        /// The function has returned an error. An engine remembers only the latest such invocations.
+        /// The function has returned an error, or was given up. An engine remembers only the latest.
         Failed = "failed",
         /// The invocation was cancelled. An engine remembers only the latest such invocations.
         Cancelled = "cancelled",
@@ -144,6 +144,13 @@ impl Output {
         text.map_or_else(|_| Self::Bytes(result.to_vec()), |text| Self::Text(text.to_owned()))
     }
 
+    /// Bytes as JSON only if each of their numbers is written again with the same digits.
+    #[must_use]
+    pub fn with_same_digits(bytes: &[u8]) -> Self {
+        let json = serde_json::from_slice(bytes).ok().filter(|_| numbers::all_stay(bytes));
+        json.map_or_else(|| Self::exact(bytes), Self::Json)
+    }
+
     /// The result as the function has written it, if it is JSON.
     #[must_use]
     pub fn as_written(result: &[u8]) -> Option<&RawValue> {
@@ -224,8 +231,8 @@ pub struct ListQuery {
     pub limit: Option<usize>,
 }
 
-/// The part of a list's query that is about time. A search for a period looks at 10,000 suspended invocations
-/// at most, and one for the newest at 1000. If it has left some out, the answer says `more`.
+/// The part of a list's query that is about time. A search looks at the latest suspended invocations, and at
+/// 10,000 others at most. If it may have missed some, the answer says `partial`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -301,6 +308,9 @@ pub struct Invocations {
     pub invocations: Vec<ListedInvocation>,
     /// Whether there are more invocations than the limit, or than a search looks at.
     pub more: bool,
+    /// Whether a search has not looked at all suspended invocations that may belong in the list.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
     /// The engines whose invocations are missing from the list.
     pub unanswered: Vec<UnansweredEngine>,
 }
@@ -318,6 +328,9 @@ pub struct ListedInvocation {
     pub function: Option<String>,
     /// The time since the invocation began, in ms.
     pub age_ms: u64,
+    /// When the invocation was requested, in ms since 1970, where known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub started_at_ms: Option<u64>,
     /// The number of attempts on the engine that has the invocation.
     pub attempts: u32,
     /// Why the last attempt failed, what the present one waits for, or the error of the function.
@@ -335,6 +348,10 @@ pub struct ListedInvocation {
     /// Whether the invocation has failed unnoticed. It stays listed until it is retried or dismissed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unnoticed: bool,
+    /// Whether the invocation was given up. It is listed as failed, with the error of its last attempt. It
+    /// has had no effect, so requests for its id do not find it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub given_up: bool,
 }
 
 /// An engine that has not given its list.

@@ -160,6 +160,16 @@ pub struct ScanQuery {
     pub snapshot: Option<bool>,
 }
 
+/// The part of a scan's query for a prefix that is not text.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct PrefixQuery {
+    /// Only keys that begin with these bytes, in base64. It stands in place of `prefix`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub prefix_base64: Option<String>,
+}
+
 /// Some objects of a table. There may be few or none, although the scan goes on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

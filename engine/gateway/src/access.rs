@@ -39,6 +39,8 @@ pub(super) enum RequiredRight {
     /// A right in the namespace that the request is about. Only the handler knows the namespace, so it calls
     /// [`Caller::check_namespace`].
     InNamespace(Right),
+    /// Like [`Self::InNamespace`], for a request that changes nothing. The right `read` will do, too.
+    ReadOr(Right),
     /// A right in all namespaces.
     Everywhere(Right),
     /// The right `invoke` in the namespace of a webhook, unless that is public. The handler checks it.
@@ -64,6 +66,14 @@ pub enum AccessDenied {
         name: String,
         /// The right that the request needs.
         right: Right,
+    },
+    /// The token has neither the right `read`, nor another one that allows the request.
+    #[error("the token {name} has neither the right `read` nor `{}`", other.name())]
+    CannotRead {
+        /// The name of the token.
+        name: String,
+        /// The other right.
+        other: Right,
     },
     /// The token is for other namespaces.
     #[error("the token {name} is not valid in the namespace {namespace}")]
@@ -96,6 +106,7 @@ impl AccessDenied {
         match self {
             Self::NoToken | Self::NotBearer | Self::UnknownToken => ErrorCode::Unauthorized,
             Self::LacksRight { .. }
+            | Self::CannotRead { .. }
             | Self::OtherNamespace { .. }
             | Self::NotEverywhere { .. }
             | Self::OtherSite(_)
@@ -107,6 +118,7 @@ impl AccessDenied {
     const fn token_name(&self) -> Option<&String> {
         match self {
             Self::LacksRight { name, .. }
+            | Self::CannotRead { name, .. }
             | Self::OtherNamespace { name, .. }
             | Self::NotEverywhere { name } => Some(name),
             Self::NoToken
@@ -128,6 +140,7 @@ impl From<AccessDenied> for Problem {
                 "it may have been removed; `halfmoon token add` makes another"
             }
             AccessDenied::LacksRight { .. }
+            | AccessDenied::CannotRead { .. }
             | AccessDenied::OtherNamespace { .. }
             | AccessDenied::NotEverywhere { .. } => {
                 "`halfmoon token list` shows what each token allows"
@@ -185,6 +198,16 @@ impl Caller {
         }
     }
 
+    /// Checks that the caller has the right `read`, or this other one, in some namespace.
+    pub(super) fn check_read_or(&self, other: Right) -> Result<(), AccessDenied> {
+        match &self.grant {
+            Some(grant) if !grant.has(Right::Read) && !grant.has(other) => {
+                Err(AccessDenied::CannotRead { name: grant.name.clone(), other })
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Checks that the caller has a right in all namespaces.
     pub fn check_right_everywhere(&self, right: Right) -> Result<(), AccessDenied> {
         self.check_right(right)?;
@@ -224,11 +247,6 @@ impl Caller {
     /// What the functions that the caller deploys may call; `None` means everything.
     pub(super) fn reach(&self) -> Option<Reach> {
         self.grant.as_ref()?.reach()
-    }
-
-    /// Whether the caller may do everything in its namespaces.
-    pub(super) fn is_admin(&self) -> bool {
-        self.check_right(Right::Admin).is_ok()
     }
 
     /// What the caller may do.
@@ -297,6 +315,11 @@ impl Guard {
             RequiredRight::InNamespace(right) => {
                 let caller = authenticate()?;
                 caller.check_right(right)?;
+                Ok(caller)
+            }
+            RequiredRight::ReadOr(other) => {
+                let caller = authenticate()?;
+                caller.check_read_or(other)?;
                 Ok(caller)
             }
             RequiredRight::Everywhere(right) => {

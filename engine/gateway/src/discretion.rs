@@ -1,9 +1,9 @@
 //! Withholds what a caller may not learn of a call that it may see.
 //!
 //! The text of a failed attempt is not meant for callers, and may quote anything that its function has read.
-//! It needs the right to read that, `deploy`: in the call's namespace, and in each of its [sources]. So do
-//! the keys that a call waits for, and the steps of callees in other namespaces. A text is shown or replaced
-//! as a whole.
+//! It needs the right to read that, `read` or `deploy`: in the call's namespace, and in each of its
+//! [sources]. So do the keys that a call waits for, and the steps of callees in other namespaces. A text is
+//! shown or replaced as a whole.
 
 use halfmoon_api::history::Step;
 use halfmoon_api::invocations::{ListedInvocation, State};
@@ -65,7 +65,7 @@ impl Caller {
         let Some(error) = &mut row.error else { return };
         if row.state == State::Running {
             self.withhold(error, "is held up in another namespace");
-        } else if matches!(row.state, State::Retrying | State::Parked) {
+        } else if row.given_up || matches!(row.state, State::Retrying | State::Parked) {
             self.withhold(error, FAILED);
         }
     }
@@ -90,7 +90,7 @@ impl Caller {
     }
 
     fn may_read(&self, text: &str) -> bool {
-        self.check_right(Right::Deploy).is_ok()
+        self.check_read_or(Right::Deploy).is_ok()
             && sources::split(text).0.iter().all(|source| self.check_namespace(source).is_ok())
     }
 }

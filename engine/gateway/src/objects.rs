@@ -48,10 +48,7 @@ pub(super) async fn get(
     let table = users_table(&caller, &table)?;
     let key = match parsed(query)? {
         GetQuery { key: Some(key), key_base64: None } => key.into_bytes(),
-        // A plus that is not encoded arrives as a space.
-        GetQuery { key: None, key_base64: Some(digits) } => BASE64_STANDARD
-            .decode(digits.replace(' ', "+"))
-            .map_err(|error| Problem::bad_request(format!("key_base64 is not base64: {error}")))?,
+        GetQuery { key: None, key_base64: Some(digits) } => decode("key_base64", &digits)?,
         GetQuery { .. } => {
             let problem = Problem::bad_request("the request needs either `key` or `key_base64`");
             return Err(problem.hint("GET /v1/tables/NAME/get?key=KEY"));
@@ -71,10 +68,16 @@ pub(super) async fn scan(
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
     query: InQuery<ScanQuery>,
+    binary: InQuery<api::PrefixQuery>,
 ) -> Result<Response, Problem> {
     let table = users_table(&caller, &table)?;
     let ScanQuery { prefix, after, limit, snapshot } = parsed(query)?;
-    let (prefix, limit) = (prefix.unwrap_or_default().into_bytes(), limit.unwrap_or(PAGE_DEFAULT));
+    let prefix = match (prefix, parsed(binary)?.prefix_base64) {
+        (prefix, None) => prefix.unwrap_or_default().into_bytes(),
+        (None, Some(digits)) => decode("prefix_base64", &digits)?,
+        (Some(_), Some(_)) => return Err(Problem::bad_request("the request has two prefixes")),
+    };
+    let limit = limit.unwrap_or(PAGE_DEFAULT);
     check_len("the prefix", &prefix, KEY_MAX_BYTES).map_err(Problem::bad_request)?;
     if !(1..=PAGE_MAX).contains(&limit) {
         return Err(Problem::bad_request(format!("limit is {limit}, and not 1 to {PAGE_MAX}")));
@@ -190,6 +193,12 @@ fn users_table(caller: &Caller, table: &str) -> Result<String, Problem> {
 
 fn parsed<T>(query: InQuery<T>) -> Result<T, Problem> {
     query.map(|Query(query)| query).map_err(|error| Problem::bad_request(error.body_text()))
+}
+
+/// The bytes of a parameter in base64. A plus that is not encoded arrives as a space.
+fn decode(name: &str, digits: &str) -> Result<Vec<u8>, Problem> {
+    let bytes = BASE64_STANDARD.decode(digits.replace(' ', "+"));
+    bytes.map_err(|error| Problem::bad_request(format!("{name} is not base64: {error}")))
 }
 
 fn check_len(what: &str, bytes: &[u8], max: usize) -> Result<(), String> {

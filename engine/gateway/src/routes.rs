@@ -16,7 +16,9 @@ use halfmoon_api::{ErrorCode, OPENAPI, header, path};
 use halfmoon_roots::command::Command;
 use halfmoon_wire::Versions;
 
-use super::access::RequiredRight::{self, Any, Everywhere, InNamespace, Nothing, UnlessPublic};
+use super::access::RequiredRight::{
+    self, Any, Everywhere, InNamespace, Nothing, ReadOr, UnlessPublic,
+};
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
 use super::ask::ask_for_list;
@@ -24,8 +26,8 @@ use super::parameters::Takes;
 use super::room::Room;
 use super::tokens::Right;
 use super::{
-    Context, deploy, health, invocations, invoke, nodes, objects, page, queues, releases, secrets,
-    tables, webhooks,
+    Context, deploy, functions, health, invocations, invoke, nodes, objects, page, queues,
+    releases, secrets, tables, webhooks,
 };
 
 /// A request that the gateway answers.
@@ -47,7 +49,10 @@ const fn route(
 ) -> Route {
     let is_call = matches!(
         required_right,
-        Nothing | UnlessPublic | InNamespace(Right::Invoke | Right::Resolve)
+        Nothing
+            | UnlessPublic
+            | InNamespace(Right::Invoke | Right::Resolve)
+            | ReadOr(Right::Invoke)
     );
     Route { method, path, required_right, is_call, handler }
 }
@@ -67,11 +72,11 @@ pub(super) const ROUTES: [Route; 46] = [
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
     route(GET, path::WEBHOOK, UnlessPublic, || get(webhooks::run)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
-    route(GET, path::INVOCATION, InNamespace(Right::Invoke), || get(invocations::show)),
-    route(GET, path::INVOCATION_BY_KEY, InNamespace(Right::Invoke), || get(invocations::by_key)),
-    route(GET, path::HISTORY, InNamespace(Right::Admin), || get(invocations::history)),
-    route(GET, path::LOGS, InNamespace(Right::Admin), || get(invocations::logs)),
-    route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
+    route(GET, path::INVOCATION, ReadOr(Right::Invoke), || get(invocations::show)),
+    route(GET, path::INVOCATION_BY_KEY, ReadOr(Right::Invoke), || get(invocations::by_key)),
+    route(GET, path::HISTORY, InNamespace(Right::Read), || get(invocations::history)),
+    route(GET, path::LOGS, InNamespace(Right::Read), || get(invocations::logs)),
+    route(GET, path::INVOCATIONS, InNamespace(Right::Read), || get(invocations::list)),
     route(POST, path::ADOPT, InNamespace(Right::Admin), || post(tables::adopt)),
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
     route(POST, path::CANCEL, InNamespace(Right::Cancel), || post(invocations::cancel)),
@@ -84,23 +89,23 @@ pub(super) const ROUTES: [Route; 46] = [
     route(POST, path::DEPLOY_START, InNamespace(Right::Deploy), || post(super::starts::start)),
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
     route(POST, path::UNDEPLOY, InNamespace(Right::Deploy), || post(releases::undeploy)),
-    route(GET, path::VERSIONS, InNamespace(Right::Deploy), || get(releases::versions)),
+    route(GET, path::VERSIONS, ReadOr(Right::Deploy), || get(releases::versions)),
     route(GET, path::RUNTIMES, InNamespace(Right::Deploy), || get(super::runtimes::list)),
     route(POST, path::SECRET, InNamespace(Right::Deploy), || post(secrets::set)),
     route(POST, path::REMOVE_SECRET, InNamespace(Right::Deploy), || post(secrets::remove)),
     route(GET, path::SECRETS, InNamespace(Right::Deploy), || get(secrets::list)),
-    route(GET, path::FUNCTIONS, InNamespace(Right::Deploy), || get(functions)),
-    route(GET, path::SCHEDULES, InNamespace(Right::Deploy), || get(schedules)),
-    route(GET, path::QUEUES, InNamespace(Right::Deploy), || get(queues::list)),
-    route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
+    route(GET, path::FUNCTIONS, ReadOr(Right::Deploy), || get(functions::list)),
+    route(GET, path::SCHEDULES, ReadOr(Right::Deploy), || get(schedules)),
+    route(GET, path::QUEUES, ReadOr(Right::Deploy), || get(queues::list)),
+    route(GET, path::TABLES, ReadOr(Right::Deploy), || get(all_tables)),
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
-    route(GET, path::TABLE_GET, InNamespace(Right::Deploy), || get(objects::get)),
-    route(GET, path::TABLE_SCAN, InNamespace(Right::Deploy), || get(objects::scan)),
-    route(GET, path::TABLE_SIZE, InNamespace(Right::Deploy), || get(objects::size)),
+    route(GET, path::TABLE_GET, ReadOr(Right::Deploy), || get(objects::get)),
+    route(GET, path::TABLE_SCAN, ReadOr(Right::Deploy), || get(objects::scan)),
+    route(GET, path::TABLE_SIZE, ReadOr(Right::Deploy), || get(objects::size)),
     route(POST, path::TABLE_WRITE, InNamespace(Right::Deploy), || post(objects::write)),
     route(POST, path::TABLE_DROP, InNamespace(Right::Deploy), || post(objects::drop_table)),
-    route(GET, path::STATUS, Everywhere(Right::Admin), || get(health::status)),
-    route(GET, path::NODES, Everywhere(Right::Admin), || get(nodes::list)),
+    route(GET, path::STATUS, Everywhere(Right::Read), || get(health::status)),
+    route(GET, path::NODES, Everywhere(Right::Read), || get(nodes::list)),
     route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),
     route(GET, path::ACCESS, Any, || get(own_access)),
     route(GET, path::OPENAPI, Nothing, || get(openapi)),
@@ -184,16 +189,6 @@ impl<S: Send + Sync> FromRequestParts<S> for InPath {
         let part = Path::from_request_parts(parts, state).await;
         part.map(|Path(part)| Self(part)).map_err(|error| Problem::bad_request(error.body_text()))
     }
-}
-
-/// Lists the functions that the caller may see.
-async fn functions(
-    State(context): State<Arc<Context>>,
-    Extension(caller): Extension<Caller>,
-) -> Result<Response, Problem> {
-    let mut list = ask_for_list(&context, Command::ListFunctions).await?;
-    list.functions.retain(|function| caller.may_see(&function.name));
-    Ok(answer::document(StatusCode::OK, &list))
 }
 
 /// Lists the schedules that the caller may see.

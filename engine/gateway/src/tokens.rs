@@ -45,6 +45,8 @@ const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
 /// What a token allows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Right {
+    /// Looks at calls, functions, tables and the cluster, and changes nothing. It includes [`Self::Metrics`].
+    Read,
     /// Calls functions, and reads their results.
     Invoke,
     /// Resolves promises.
@@ -63,7 +65,8 @@ pub enum Right {
 
 impl Right {
     /// All rights.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
+        Self::Read,
         Self::Invoke,
         Self::Resolve,
         Self::Cancel,
@@ -77,6 +80,7 @@ impl Right {
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
+            Self::Read => "read",
             Self::Invoke => "invoke",
             Self::Resolve => "resolve",
             Self::Cancel => "cancel",
@@ -141,7 +145,9 @@ impl Grant {
     pub fn has(&self, right: Right) -> bool {
         let is_left_out = right == Right::Cancel && halfmoon_wire::broken!(InvokeAllowsCancel);
         let right = if is_left_out { Right::Invoke } else { right };
-        self.rights.contains(&right) || self.rights.contains(&Right::Admin)
+        let includes =
+            |own: &Right| matches!((own, right), (Right::Admin, _) | (Right::Read, Right::Metrics));
+        self.rights.contains(&right) || self.rights.iter().any(includes)
     }
 
     /// Whether the token is valid in a namespace.
@@ -636,7 +642,7 @@ mod tests {
         let hash = blake3::hash(b"x");
         for (text, why) in [
             ("ci invoke".to_owned(), "2 parts"),
-            (format!("ci invok * {hash}"), "there are invoke, resolve, cancel, deploy"),
+            (format!("ci invok * {hash}"), "there are read, invoke, resolve, cancel"),
             (format!("ci , * {hash}"), "no rights"),
             (format!("a/b invoke * {hash}"), "name of a token"),
             (format!("ci invoke a/b {hash}"), "namespace"),

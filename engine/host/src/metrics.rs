@@ -1,5 +1,7 @@
 //! The metrics of one engine, and their text for Prometheus.
 
+mod functions;
+
 use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,6 +10,7 @@ use std::time::Duration;
 use halfmoon_transport::{TrafficGauge, carrier, metrics};
 
 use crate::stages::{Stage, Stages};
+pub use functions::{ByFunction, Ends, FUNCTIONS_COUNTED_MAX};
 
 /// Prints metrics that only the host of the engine knows, such as those of its process.
 pub type OfHost = Arc<dyn Fn() -> String + Send + Sync>;
@@ -22,6 +25,7 @@ halfmoon_transport::define_metrics! {
     keys_deadlocked: gauge "Keys of queues whose calls wait for each other, as far as they were found.";
     roots_finished_total: counter "Roots that ended with a result or an error of the function.";
     roots_failed_total: counter "Roots that ended with an error of the function.";
+    roots_given_up_total: counter "Roots without effects that were given up because their attempts failed.";
     roots_parked_total: counter "Roots that were parked because they failed too often.";
     parked: gauge "Roots that this engine has parked, and that wait to be resumed or cancelled.";
     suspended_waiting: gauge "Suspended roots of the whole cluster whose functions wait.";
@@ -85,7 +89,7 @@ halfmoon_transport::define_metrics! {
 type Bounds = [u64; 16];
 
 /// Upper bounds of the latency buckets, in µs.
-const BOUNDS_US: Bounds = [
+pub const BOUNDS_US: [u64; 16] = [
     100, 200, 300, 500, 750, 1_000, 1_500, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000,
     2_500_000, 30_000_000,
 ];
@@ -100,6 +104,7 @@ const STAGE_BOUNDS_US: Bounds = [
 struct Others {
     latency: Histogram,
     stages: [Histogram; Stage::ALL.len()],
+    functions: ByFunction,
     takeovers: Summary,
     traffic: Arc<TrafficGauge>,
     of_host: Option<OfHost>,
@@ -164,6 +169,12 @@ impl Metrics {
         self.others.latency.add(&BOUNDS_US, us);
     }
 
+    /// The metrics of each function.
+    #[must_use]
+    pub const fn functions(&self) -> &ByFunction {
+        &self.others.functions
+    }
+
     /// Notes where the time of such a request has gone.
     pub fn note_stages(&self, stages: &Stages) {
         for (histogram, stage) in self.others.stages.iter().zip(Stage::ALL) {
@@ -186,9 +197,10 @@ impl Others {
         let name = "halfmoon_request_stage_seconds";
         metrics::describe(text, name, "histogram", "Time of a request in each of its stages.");
         for (histogram, stage) in self.stages.iter().zip(Stage::ALL) {
-            histogram.print(&STAGE_BOUNDS_US, name, Some(stage), text);
+            histogram.print(&STAGE_BOUNDS_US, name, Some(("stage", stage.name())), text);
         }
 
+        self.functions.print(text);
         self.takeovers.print(text);
         self.queues.lock().iter().for_each(|queues| print_queues(queues, text));
         carrier::print(&self.traffic.lanes(), text);
@@ -225,8 +237,14 @@ impl Histogram {
         self.sum_us.fetch_add(us, Ordering::Relaxed);
     }
 
-    fn print(&self, bounds_us: &Bounds, name: &str, stage: Option<Stage>, text: &mut String) {
-        let label = stage.map(|stage| format!("stage=\"{}\"", stage.name()));
+    fn print(
+        &self,
+        bounds_us: &Bounds,
+        name: &str,
+        label: Option<(&str, &str)>,
+        text: &mut String,
+    ) {
+        let label = label.map(|(label, value)| format!("{label}=\"{value}\""));
         let (first, only) =
             label.map(|label| (format!("{label},"), format!("{{{label}}}"))).unwrap_or_default();
 

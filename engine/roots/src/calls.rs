@@ -3,6 +3,7 @@
 pub(crate) mod admission;
 pub(crate) mod checking;
 mod declines;
+pub(crate) mod failing;
 pub(crate) mod health;
 pub mod history;
 pub(crate) mod listing;
@@ -86,6 +87,8 @@ pub(crate) struct Calls {
     ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
     unsuccessful: RefCell<Unsuccessful>,
+    /// The functions whose calls have lately ended badly.
+    failing: RefCell<failing::Failing>,
     /// How many requests public webhooks have had here.
     webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
@@ -149,6 +152,7 @@ impl Calls {
             takeovers: RefCell::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
+            failing: RefCell::default(),
             webhook_rates: Rates::default(),
             wary: Wary::default(),
             credits: roots::Credits::default(),

@@ -115,6 +115,8 @@ pub enum Command {
     CountCalls(oneshot::Sender<Versions>),
     /// List the functions in their current versions.
     ListFunctions(oneshot::Sender<Functions>),
+    /// The same, with what this engine knows of their calls.
+    ListFunctionsWithCalls(oneshot::Sender<Functions>),
     /// List the schedules. The error says why that is not possible now.
     ListSchedules(oneshot::Sender<Result<Schedules, String>>),
     /// List the queues. The error says why that is not possible now.
@@ -249,6 +251,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut
         }),
         Command::ListFunctions(reply) => {
             reply.send(status::functions(&base)).ok();
+        }
+        Command::ListFunctionsWithCalls(reply) => {
+            reply.send(status::functions_with_calls(&calls)).ok();
         }
         Command::ListSchedules(reply) => {
             answer_later(engine, reply, async move { schedules::list(&base).await });

@@ -16,7 +16,7 @@ use halfmoon_wire::{FunctionName, NodeId, SeqNum, Shortage, StoreTroubles};
 use crate::base::Base;
 use crate::base::tree::Awaited;
 use crate::calls::usage::Counts;
-use crate::calls::{Calls, sleepers};
+use crate::calls::{Calls, failing, sleepers};
 use crate::command::Released;
 use crate::engine::Engine;
 use crate::tables::switching;
@@ -145,8 +145,19 @@ pub(crate) fn functions(base: &Base) -> Functions {
         reach: registry.reach(function, SeqNum::MAX).map(|reach| reach.0.clone()),
         is_webhook: function.spec.webhook.is_some(),
         is_private: function.spec.private,
+        calls: None,
     });
-    Functions { functions: functions.collect() }
+    Functions { functions: functions.collect(), ..Functions::default() }
+}
+
+/// The same, with what this engine knows of their calls.
+pub(crate) fn functions_with_calls(calls: &Calls) -> Functions {
+    let (mut list, mut problems) = (functions(&calls.base), failing::problems(calls));
+    for function in &mut list.functions {
+        let problem = problems.remove(&FunctionName::recorded(&function.name));
+        function.calls = Some(failing::describe(calls, &function.name, problem));
+    }
+    Functions { bounds_us: halfmoon_host::metrics::BOUNDS_US.to_vec(), ..list }
 }
 
 /// The declared tables.
@@ -229,9 +240,7 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     if parked > 0 {
         problems.push(format!("engine {me} has parked calls ({parked})"));
     }
-    for function in calls.admission.borrow().streaks.failing(calls.base.now_ns()) {
-        problems.push(format!("attempts of {function} keep failing"));
-    }
+    problems.extend(failing::problems(calls).into_values());
     problems.extend(crate::calls::roots::old_data_problem(calls));
     problems.extend(crate::calls::roots::busy_object_problems(calls));
     problems.extend(crate::calls::roots::losing_problems(calls));

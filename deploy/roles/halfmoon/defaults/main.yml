@@ -33,7 +33,7 @@ halfmoon_pki: "{{ halfmoon_pki_beside }}"
 # The `halfmoon` program on the machine that runs Ansible. It makes certificates and tokens.
 halfmoon_command: halfmoon
 
-# The tokens that clients need, with their rights: invoke, resolve, cancel, deploy, publish, metrics, admin.
+# The tokens of clients, with their rights: read, invoke, resolve, cancel, deploy, publish, metrics, admin.
 halfmoon_tokens:
   admin: [admin]
   deployer: [deploy, invoke]

@@ -2,6 +2,16 @@
 
 /// Whether all numbers of a valid JSON text keep their values.
 pub(super) fn all_fit(json: &[u8]) -> bool {
+    all(json, fits)
+}
+
+/// Whether all numbers of a valid JSON text are written again as they are.
+pub(super) fn all_stay(json: &[u8]) -> bool {
+    let written = |number: &str| number.parse().ok().as_ref().map(serde_json::Number::to_string);
+    all(json, |number| written(number).as_deref() == Some(number))
+}
+
+fn all(json: &[u8], holds: impl Fn(&str) -> bool) -> bool {
     let mut at = 0;
     while let Some(byte) = json.get(at) {
         let start = at;
@@ -14,7 +24,7 @@ pub(super) fn all_fit(json: &[u8]) -> bool {
         } else if matches!(byte, b'-' | b'0'..=b'9') {
             let is_of_number = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
             at += json[at..].iter().take_while(is_of_number).count();
-            if !fits(&String::from_utf8_lossy(&json[start..at])) {
+            if !holds(&String::from_utf8_lossy(&json[start..at])) {
                 return false;
             }
         }

@@ -94,7 +94,7 @@ impl Document {
         }
         match right {
             "none" => object["security"] = json!([]),
-            "invoke" | "resolve" => errors.push(Unauthorized),
+            "invoke" | "invoke or read" | "resolve" => errors.push(Unauthorized),
             _ => errors.extend([Unauthorized, NoSuchPath]),
         }
         Operation { document: self, method, path, object, parameters: Vec::new(), errors }
@@ -118,7 +118,7 @@ impl Operation<'_> {
     fn id(self) -> Self {
         self.in_path(
             "id",
-            "The id of the invocation. With the right `admin`, its first 6 to 24 digits will do.",
+            "The id of the invocation. With the right `read`, its first 6 to 24 digits will do.",
             "^[0-9a-fA-F]{1,32}$",
         )
         .errors(&[UnknownInvocation])
@@ -400,20 +400,26 @@ fn add_objects(document: &mut Document) {
     }
 
     let value = any_content(&["application/octet-stream"]);
-    of_table(document.request(("get", path::TABLE_GET), "get", "deploy", "Read a value"))
+    of_table(document.request(("get", path::TABLE_GET), "get", "deploy or read", "Read a value"))
         .query::<GetQuery>()
         .answer_with(200, &json!({ "description": "The value.", "content": value }))
         .errors(&[ErrorCode::UnknownObject])
         .add();
-    of_table(document.request(("get", path::TABLE_SCAN), "scan", "deploy", "Read objects"))
+    of_table(document.request(("get", path::TABLE_SCAN), "scan", "deploy or read", "Read objects"))
         .query::<ScanQuery>()
+        .query::<crate::objects::PrefixQuery>()
         .answer::<Page>(200, "A page of objects.")
         .errors(&[ErrorCode::SnapshotGone])
         .add();
-    of_table(document.request(("get", path::TABLE_SIZE), "size", "deploy", "Count objects"))
-        .query::<AfterQuery>()
-        .answer::<Size>(200, "The objects that were counted.")
-        .add();
+    of_table(document.request(
+        ("get", path::TABLE_SIZE),
+        "size",
+        "deploy or read",
+        "Count objects",
+    ))
+    .query::<AfterQuery>()
+    .answer::<Size>(200, "The objects that were counted.")
+    .add();
 
     let batch = document.reference::<Batch>();
     let mut write =
@@ -434,14 +440,14 @@ fn add_objects(document: &mut Document) {
 
 fn add_invocations(document: &mut Document) {
     document
-        .request(("get", path::INVOCATION), "invocation", "invoke", "Show an invocation")
+        .request(("get", path::INVOCATION), "invocation", "invoke or read", "Show an invocation")
         .id()
         .query::<crate::invocations::ShowQuery>()
         .answer::<FlatInvocation>(200, "The invocation, even if it has failed.")
         .errors(&[Overloaded])
         .add();
     document
-        .request(("get", path::INVOCATIONS), "invocations", "admin", "List invocations")
+        .request(("get", path::INVOCATIONS), "invocations", "read", "List invocations")
         .query::<ListQuery>()
         .query::<crate::invocations::TimeQuery>()
         .answer::<Invocations>(200, "The invocations of all engines.")
@@ -485,7 +491,7 @@ fn add_searches(document: &mut Document) {
         .request(
             ("get", path::INVOCATION_BY_KEY),
             "invocation_by_key",
-            "invoke",
+            "invoke or read",
             "Find an invocation",
         )
         .in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
@@ -494,13 +500,13 @@ fn add_searches(document: &mut Document) {
         .errors(&[UnknownInvocation, Overloaded])
         .add();
     document
-        .request(("get", path::HISTORY), "history", "admin", "Show what an invocation has done")
+        .request(("get", path::HISTORY), "history", "read", "Show what an invocation has done")
         .id()
         .answer::<History>(200, "The request and the steps.")
         .errors(&[Overloaded])
         .add();
     document
-        .request(("get", path::LOGS), "logs", "admin", "List the lines of functions")
+        .request(("get", path::LOGS), "logs", "read", "List the lines of functions")
         .query::<LogsQuery>()
         .answer::<Logs>(200, "The lines that the engines still have.")
         .errors(&[UnknownInvocation, UnknownFunction])
@@ -561,7 +567,12 @@ fn add_deployments(document: &mut Document) {
         .errors(&[UnknownFunction, DeployRefused, Unknown])
         .add();
     document
-        .request(("get", path::VERSIONS), "versions", "deploy", "List the versions that are kept")
+        .request(
+            ("get", path::VERSIONS),
+            "versions",
+            "deploy or read",
+            "List the versions that are kept",
+        )
         .query::<crate::functions::VersionsQuery>()
         .answer::<Versions>(200, "The versions.")
         .add();
@@ -570,23 +581,29 @@ fn add_deployments(document: &mut Document) {
         .answer::<crate::functions::Runtimes>(200, "The runtimes.")
         .add();
     document
-        .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")
+        .request(
+            ("get", path::FUNCTIONS),
+            "functions",
+            "deploy or read",
+            "List the deployed functions",
+        )
+        .query::<crate::functions::FunctionsQuery>()
         .answer::<Functions>(200, "The functions.")
         .add();
 }
 
 fn add_declarations(document: &mut Document) {
     document
-        .request(("get", path::SCHEDULES), "schedules", "deploy", "List the schedules")
+        .request(("get", path::SCHEDULES), "schedules", "deploy or read", "List the schedules")
         .answer::<Schedules>(200, "The schedules.")
         .add();
     document
-        .request(("get", path::QUEUES), "queues", "deploy", "List the queues")
+        .request(("get", path::QUEUES), "queues", "deploy or read", "List the queues")
         .query::<QueuesQuery>()
         .answer::<Queues>(200, "The queues. If the query names one that is unknown, there is none.")
         .add();
     document
-        .request(("get", path::TABLES), "tables", "deploy", "List the declared tables")
+        .request(("get", path::TABLES), "tables", "deploy or read", "List the declared tables")
         .answer::<Tables>(200, "The tables.")
         .add();
     document
@@ -644,11 +661,11 @@ fn add_secrets(document: &mut Document) {
 
 fn add_engine(document: &mut Document) {
     document
-        .request(("get", path::STATUS), "status", "admin", "Show what this engine does")
+        .request(("get", path::STATUS), "status", "read", "Show what this engine does")
         .answer::<Status>(200, "The status of the engine.")
         .add();
     document
-        .request(("get", path::NODES), "nodes", "admin", "List the nodes of the cluster")
+        .request(("get", path::NODES), "nodes", "read", "List the nodes of the cluster")
         .answer::<Nodes>(200, "The nodes.")
         .errors(&[Overloaded])
         .add();

@@ -68,7 +68,7 @@ pub(super) async fn gather(
     if context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)? {
         let Listing { mut listed, more, .. } = list_here(context, &filter, time).await?;
         listed.iter_mut().for_each(|row| requester.caller.withhold_in_row(row));
-        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
+        return Ok(Invocations { invocations: listed, more, ..Invocations::default() });
     }
 
     // Suspended invocations belong to no engine, so the one that the client has asked lists them.
@@ -141,7 +141,7 @@ async fn list_everywhere(
     time: TimeQuery,
     requester: &Requester,
 ) -> Result<Invocations, Problem> {
-    let Listing { mut listed, mut more, mut unfinished, .. } =
+    let Listing { mut listed, mut more, partial, mut unfinished, .. } =
         list_here(context, &filter, time).await?;
 
     // If an engine does not answer, its invocations are missing from the list. The log says how many
@@ -149,7 +149,7 @@ async fn list_everywhere(
     unfinished.remove(&context.peers.own_number());
     filter.states.retain(|state| *state != RootState::Waiting);
     if filter.states.is_empty() {
-        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
+        return Ok(Invocations { invocations: listed, more, partial, unanswered: Vec::new() });
     }
     let answers = context.peers.ask_all(&path_of(&filter, query, time), &requester.headers).await;
     let mut unanswered = Vec::new();
@@ -170,7 +170,7 @@ async fn list_everywhere(
         unanswered.push(unanswered_engine(engine, &PeerError::NotRunning, unfinished_there));
     }
 
-    Ok(Invocations { invocations: listed, more, unanswered })
+    Ok(Invocations { invocations: listed, more, partial, unanswered })
 }
 
 fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> UnansweredEngine {

@@ -64,9 +64,9 @@ pub(crate) async fn resume_many(
     if query.states.is_empty() {
         query.states = vec![RootState::Retrying, RootState::Parked];
     }
-    let Invocations { invocations, more, unanswered } =
+    let Invocations { invocations, more, unanswered, .. } =
         gather(&context, &query, TimeQuery::default(), &requester).await?;
-    let wave = invocations.into_iter().map(|listed| {
+    let wave = invocations.into_iter().filter(|listed| !listed.given_up).map(|listed| {
         match matches!(listed.state, RootState::Retrying | RootState::Parked) {
             true => (listed.id, Act::ResumeFailed(version.clone())),
             false => (listed.id, Act::Resume(version.clone())),
@@ -83,7 +83,7 @@ pub(crate) async fn cancel_many(
     requester: Requester,
 ) -> Result<Response, Problem> {
     let (force, query) = (is_forced(query)?, list_query(selection, &requester)?);
-    let (chosen, Invocations { invocations: others, more, unanswered }) =
+    let (chosen, Invocations { invocations: others, more, unanswered, .. }) =
         gather_to_cancel(&context, &query, force, &requester).await?;
 
     let wave = |ids: &[InstanceId], act: Act| {
@@ -93,7 +93,9 @@ pub(crate) async fn cancel_many(
         chosen.unfinished.map(|ids| wave(&ids, Act::Cancel { force }));
     // Whoever names the state `failed` means to take those calls off the list.
     last.extend(wave(&chosen.failed, Act::Dismiss));
-    last.extend(others.into_iter().map(|listed| (listed.id, Act::Cancel { force })));
+    // Nothing is left of a call that was given up.
+    let others = others.into_iter().filter(|listed| !listed.given_up);
+    last.extend(others.map(|listed| (listed.id, Act::Cancel { force })));
 
     let handled = Handled { invocations: Vec::new(), more: more || chosen.more, unanswered };
     Ok(handle_all(&context, vec![waiters, ancestors, last], handled, &requester).await)

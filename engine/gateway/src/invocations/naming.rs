@@ -19,6 +19,7 @@ use crate::Context;
 use crate::answer::Problem;
 use crate::headers::{IDEMPOTENCY_KEY, Key};
 use crate::routes::InPath;
+use crate::tokens::Right;
 
 /// The digits of a whole id.
 const ID_DIGITS: usize = 32;
@@ -39,8 +40,8 @@ pub(super) async fn whole_id(
     }
 
     // Whoever knows an id may read the result. So only callers that may list all ids may guess them.
-    if !requester.caller.is_admin() {
-        return Err(Problem::new(ErrorCode::Forbidden, "a short id needs the right `admin`")
+    if requester.caller.check_right(Right::Read).is_err() {
+        return Err(Problem::new(ErrorCode::Forbidden, "a short id needs the right `read`")
             .hint("give all 32 digits"));
     }
 

@@ -6,7 +6,7 @@ use halfmoon_api::functions::{Function, Functions, KeptVersion, Schedule, Schedu
 use halfmoon_api::queues::{Queue, Queues};
 use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
-use halfmoon_roots::command::{Listing, Retry, Trouble};
+use halfmoon_roots::command::{ListedRoot, Listing, Retry, Trouble};
 use halfmoon_wire::NodeId;
 
 use super::super::access::RequiredRight;
@@ -64,16 +64,20 @@ fn find_no_webhook(command: Command) {
 }
 
 /// The right of a request, as the docs name it.
-fn name_of_right(route: &Route) -> &'static str {
+fn name_of_right(route: &Route) -> String {
     let without_right = if route.required_right == RequiredRight::Any { "any" } else { "none" };
-    right(route).map_or(without_right, Right::name)
+    let after =
+        if matches!(route.required_right, RequiredRight::ReadOr(_)) { " or read" } else { "" };
+    right(route).map_or(without_right, Right::name).to_owned() + after
 }
 
 const fn right(route: &Route) -> Option<Right> {
     match route.required_right {
         RequiredRight::Nothing | RequiredRight::Any => None,
         RequiredRight::UnlessPublic => Some(Right::Invoke),
-        RequiredRight::InNamespace(right) | RequiredRight::Everywhere(right) => Some(right),
+        RequiredRight::InNamespace(right)
+        | RequiredRight::ReadOr(right)
+        | RequiredRight::Everywhere(right) => Some(right),
     }
 }
 
@@ -115,7 +119,12 @@ fn a_token_without_the_required_right_is_refused() {
     for route in &ROUTES {
         let Some(required) = right(route) else { continue };
         for (right, headers) in &tokens {
-            if *right == required || *right == Right::Admin {
+            let is_for_readers =
+                required == Right::Metrics || name_of_right(route).ends_with("read");
+            if *right == required
+                || *right == Right::Admin
+                || *right == Right::Read && is_for_readers
+            {
                 continue;
             }
             let answer = send(&fixture, route, headers);
@@ -137,7 +146,7 @@ fn a_token_learns_what_it_allows() {
 
     let fixture = Fixture::start(token_file.setup(), drop);
     assert_eq!(access(&fixture, &front), json!({"name": "front", "rights": ["cancel"]}));
-    let rights = ["invoke", "resolve", "cancel", "deploy", "publish", "admin"];
+    let rights = ["read", "invoke", "resolve", "cancel", "deploy", "publish", "admin"];
     let of_root = json!({"name": "root", "namespaces": ["shop"], "rights": rights});
     assert_eq!(access(&fixture, &root), of_root);
     assert_eq!(access(&Fixture::new(drop), ""), json!({"rights": Right::ALL.map(Right::name)}));
@@ -163,7 +172,7 @@ fn answer_for_shop(command: Command) {
         reply.send(Listing::default()).unwrap();
     } else if let Command::ListFunctions(reply) = command {
         let functions = ["shop.f", "f", "billing.f"].map(function).into();
-        reply.send(Functions { functions }).unwrap();
+        reply.send(Functions { functions, ..Functions::default() }).unwrap();
     } else if let Command::ListSchedules(reply) = command {
         let schedule = Schedule { function: "shop.f".to_owned(), ..Schedule::default() };
         reply.send(Ok(Schedules { schedules: vec![schedule] })).unwrap();
@@ -181,19 +190,32 @@ fn answer_for_shop(command: Command) {
 }
 
 #[test]
+fn the_right_to_read_allows_no_request_that_changes_something() {
+    for route in ROUTES.iter().filter(|route| name_of_right(route).ends_with("read")) {
+        assert_eq!(route.method, "GET", "{}", route.path);
+    }
+}
+
+#[test]
 fn a_token_of_another_namespace_is_refused_and_sees_nothing() {
+    [Right::Admin, Right::Read].into_iter().for_each(sees_only_its_namespace);
+}
+
+fn sees_only_its_namespace(right: Right) {
     let token_file = TokenFile::new();
-    let headers = token_file.add("root", Right::Admin, Some("billing"));
+    let headers = token_file.add("root", right, Some("billing"));
     let fixture = Fixture::start(token_file.setup(), answer_for_shop);
     for route in &ROUTES {
         let answer = send(&fixture, route, &headers);
         match route.required_right {
             RequiredRight::Nothing | RequiredRight::Any => assert_eq!(answer.status, 200),
             RequiredRight::Everywhere(_) => assert_eq!(answer.status, 403, "{}", route.path),
-            RequiredRight::InNamespace(_) if answer.status == 200 => {
+            RequiredRight::InNamespace(_) | RequiredRight::ReadOr(_) if answer.status == 200 => {
                 assert!(!answer.body.contains("shop"), "{}: {}", route.path, answer.body);
             }
-            RequiredRight::InNamespace(_) | RequiredRight::UnlessPublic => {
+            RequiredRight::InNamespace(_)
+            | RequiredRight::ReadOr(_)
+            | RequiredRight::UnlessPublic => {
                 let code = answer.code();
                 let is_refused = matches!(code.as_str(), "forbidden" | "unknown_invocation");
                 assert!(is_refused, "{}: {}", route.path, answer.body);
@@ -254,7 +276,8 @@ fn the_main_address_serves_only_calls_if_there_is_an_address_for_administration(
     let fixture = Fixture::start(setup, drop);
     let admin = fixture.addresses().admin.unwrap();
     for route in &ROUTES {
-        let is_call = matches!(name_of_right(route), "none" | "invoke" | "resolve");
+        let is_call =
+            matches!(&*name_of_right(route), "none" | "invoke" | "invoke or read" | "resolve");
         let answer = send(&fixture, route, "");
         let is_refused = answer.status == 404 && answer.body.contains("address for administration");
         assert_eq!(is_refused, !is_call, "{}: {}", route.path, answer.body);
@@ -341,7 +364,7 @@ fn the_docs_name_the_right_for_each_request() {
 
         let last_cell = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap_or_default();
         let required = name_of_right(route);
-        assert_eq!(last_cell.trim().trim_matches('`'), required, "{row}");
+        assert_eq!(last_cell.trim().replace('`', ""), required, "{row}");
     }
 }
 
@@ -376,9 +399,10 @@ fn without_tokens_a_page_of_another_site_reaches_only_webhooks_and_health_checks
         let expected = match route.required_right {
             RequiredRight::Nothing => "",
             RequiredRight::UnlessPublic => "unknown_function",
-            RequiredRight::Any | RequiredRight::InNamespace(_) | RequiredRight::Everywhere(_) => {
-                "forbidden"
-            }
+            RequiredRight::Any
+            | RequiredRight::InNamespace(_)
+            | RequiredRight::ReadOr(_)
+            | RequiredRight::Everywhere(_) => "forbidden",
         };
         assert_eq!(send(&fixture, route, foreign).code(), expected, "{}", route.path);
     }
@@ -393,15 +417,11 @@ fn without_tokens_a_page_of_another_site_reaches_only_webhooks_and_health_checks
 #[test]
 fn the_text_of_a_failed_attempt_needs_the_right_to_read_in_all_of_its_namespaces() {
     let token_file = TokenFile::new();
-    let tokens = [("caller", Some("shop")), ("shop", Some("shop")), ("root", None)].map(
-        |(name, namespace)| {
-            token_file.add(
-                name,
-                if name == "caller" { Right::Invoke } else { Right::Admin },
-                namespace,
-            )
-        },
-    );
+    let tokens = [
+        token_file.add("caller", Right::Invoke, Some("shop")),
+        token_file.add("shop", Right::Admin, Some("shop")),
+        token_file.add("root", Right::Admin, None),
+    ];
 
     for (text, may_read) in
         [("iban", [false, true, true]), ("[in bank] iban", [false, false, true])]
@@ -449,5 +469,22 @@ fn the_text_of_a_failed_attempt_needs_the_right_to_read_in_all_of_its_namespaces
                 assert_eq!(bodies.each_ref().map(|it| it.contains("iban")), may_read, "{bodies:?}");
             }
         }
+    }
+}
+
+#[test]
+fn a_reader_sees_why_a_call_was_given_up_unless_that_is_from_another_namespace() {
+    let token_file = TokenFile::new();
+    let reader = token_file.add("reader", Right::Read, Some("shop"));
+    for (text, may_read) in [("iban", true), ("[in bank] iban", false)] {
+        let fixture = Fixture::start(token_file.setup(), move |command| {
+            if let Command::List(_, reply) = command {
+                let (state, error) = (halfmoon_roots::command::State::Failed, Some(text.into()));
+                let row = ListedRoot { state, error, given_up: true, ..ListedRoot::default() };
+                reply.send(Listing { listed: vec![row], ..Listing::default() }).unwrap();
+            }
+        });
+        let list = fixture.send("GET", "/v1/invocations?state=failed", &reader, "").body;
+        assert!(list.contains("given_up") && list.contains("iban") == may_read, "{list}");
     }
 }

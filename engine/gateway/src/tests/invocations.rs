@@ -97,9 +97,7 @@ fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
     let fixture = Fixture::new(move |command| {
         if let Command::List(_, reply) = command {
             let listed = (1..=4).map(|id| listed(id, 0, 0)).collect();
-            reply
-                .send(Listing { listed, more: false, unfinished: [].into(), trouble: None })
-                .unwrap();
+            reply.send(Listing { listed, ..Listing::default() }).unwrap();
         } else if let Command::Status(id, reply) = command {
             let function = "f".to_owned();
             let status = match id.0 {
@@ -297,7 +295,7 @@ fn answer_as(engine: u32, command: Command) {
             };
             let unfinished = [(20, 2), (21, 1), (22, 4)].into();
             let more = listed.len() > filter.limit;
-            reply.send(Listing { listed, more, unfinished, trouble: None }).unwrap();
+            reply.send(Listing { listed, more, unfinished, ..Listing::default() }).unwrap();
         }
         other => panic!("{other:?}"),
     }

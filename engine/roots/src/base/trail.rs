@@ -263,6 +263,11 @@ impl Requested {
         self.seed.map(|seed| seed.began_ns.max(self.provenance.at_ns)).filter(|ns| *ns > 0)
     }
 
+    /// The same in ms.
+    pub(crate) fn started_ms(&self) -> Option<u64> {
+        self.started_ns().map(|ns| ns / 1_000_000)
+    }
+
     /// The root's idempotency key, if it has one.
     pub(crate) fn key(&self) -> Option<String> {
         key_text(&self.provenance)

@@ -122,6 +122,7 @@ impl Trails {
                 state: State::Succeeded,
                 function: Some(function.to_string()),
                 age_ms: age_of(root),
+                started_at_ms: root.trail.request.as_ref().and_then(Requested::started_ms),
                 attempts: root.attempts,
                 engine: base.me.engine.0,
                 key: root.trail.request.as_ref().and_then(Requested::key),
@@ -244,7 +245,7 @@ impl Part {
             function: Some(function.to_owned()),
             key: requested.key(),
             input_len: (input.len() < *input_len).then_some(*input_len as u64),
-            started_at_ms: requested.started_ns().map(|ns| ns / 1_000_000),
+            started_at_ms: requested.started_ms(),
             caller: match &*provenance.caller {
                 "" => is_of_client.then(|| "client".to_owned()),
                 caller => Some(caller.to_owned()),
@@ -361,7 +362,7 @@ fn shown_input(input: &[u8], is_cut: bool) -> Output {
         Err(error) if is_cut && error.error_len().is_none() => {
             Output::Text(String::from_utf8_lossy(&input[..error.valid_up_to()]).into_owned())
         }
-        Ok(_) | Err(_) => Output::from(input),
+        Ok(_) | Err(_) => Output::with_same_digits(input),
     }
 }
 

@@ -14,11 +14,6 @@ use crate::calls::messages::{Filter, ListedRoot, Listing, Retry, RootStatus, Sta
 use crate::calls::roots::Root;
 use crate::calls::{Calls, sleepers};
 
-/// The most suspended roots that a search for a period looks at. They have no index by time, so each is read.
-const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
-/// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
-const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
-
 /// How long a list waits to learn where the log ends, in ns. People need lists while the log is away, too.
 const TAIL_WITHIN_NS: u64 = 500_000_000;
 
@@ -60,23 +55,21 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) ->
         return list_with(calls, filter, search, Vec::new());
     }
 
-    let limit = filter.limit.max(match search {
-        Search { ages_ms: Some(_), .. } => SEARCHED_FOR_PERIOD_MAX,
-        Search { newest_first: true, .. } => SEARCHED_FOR_NEWEST_MAX,
-        Search { .. } => 0,
-    });
-    let mut suspended = match sleepers::list(calls, &Filter { limit, ..filter.clone() }).await {
-        Ok(suspended) => suspended,
+    let found = match *search == Search::default() {
+        true => sleepers::list(calls, filter).await.map(|roots| (roots, false)),
+        false => sleepers::search(calls, filter, search).await,
+    };
+    let (mut suspended, partial) = match found {
+        Ok(found) => found,
         Err(stop) => {
             let trouble = Some(stop.to_string());
             return Listing { trouble, ..list_with(calls, filter, search, Vec::new()) };
         }
     };
 
-    let has_left_some_out = suspended.len() > limit;
-    let more = search.choose(&mut suspended, filter.limit) || has_left_some_out;
+    let more = search.choose(&mut suspended, filter.limit) || partial;
     let listing = list_with(calls, filter, search, suspended);
-    Listing { more: more || listing.more, ..listing }
+    Listing { more: more || listing.more, partial, ..listing }
 }
 
 /// Waits until a list is made that has begun after the look `began`, and finds the roots that it has missed.
@@ -134,7 +127,7 @@ fn list_with(
     for owner in intents.owners() {
         *unfinished.entry(owner.engine.0).or_default() += 1;
     }
-    Listing { listed, more, unfinished, trouble: None }
+    Listing { listed, more, partial: false, unfinished, trouble: None }
 }
 
 /// The age of a root that began here at `began_ns`. One that has waited was requested long before that, at
@@ -178,10 +171,6 @@ pub(crate) fn row(status: RootStatus) -> ListedRoot {
 
 /// The state and the error with which a root is listed after this end.
 pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
-    let cut = |error: &str| {
-        let mut ends = (0..=error.len().min(ERROR_MAX_BYTES)).rev();
-        ends.find_map(|end| error.get(..end)).unwrap_or_default().to_owned()
-    };
     match ended {
         Ended::Returned(_) => (State::Succeeded, None),
         Ended::Failed(error) => (State::Failed, Some(cut(error))),
@@ -189,6 +178,11 @@ pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
         Ended::Cancelled => (State::Cancelled, None),
         Ended::CancelledWith(error) => (State::Cancelled, Some(cut(error))),
     }
+}
+
+/// The beginning of an error, as a list has it.
+pub(crate) fn cut(error: &str) -> String {
+    error[..error.floor_char_boundary(ERROR_MAX_BYTES)].to_owned()
 }
 
 /// Describes a root that has begun here.
@@ -200,6 +194,7 @@ fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
         id: root.id.to_string(),
         function: root.function_text(),
         age_ms: age_in_log_ms(base, root.id).map_or(age_here_ms, |ms| ms.max(age_here_ms)),
+        started_at_ms: request.and_then(Requested::started_ms),
         attempts: root.attempts(),
         engine: base.me.engine.0,
         key: request.and_then(Requested::key),

@@ -369,6 +369,8 @@ pub struct Listing {
     pub listed: Vec<ListedRoot>,
     /// Whether there are more roots than the limit.
     pub more: bool,
+    /// Whether a search has not looked at all suspended roots that may belong in the list.
+    pub partial: bool,
     /// The number of unfinished roots in the log, by the engine that has them.
     pub unfinished: BTreeMap<u32, u64>,
     /// Why the suspended roots are missing, if they are.

@@ -2,7 +2,7 @@
 //! to no engine. Every engine wakes them, so an engine that dies needs no takeover for them.
 //!
 //! An engine's memory does not grow with their number. It has the table's keys that the log still has
-//! (`keys`), one page of each queue (`pages`), and counts (`census`).
+//! (`keys`), one page of each queue (`pages`), counts (`census`), and the latest ones (`search`).
 
 mod callers;
 mod census;
@@ -16,6 +16,7 @@ mod leftovers;
 mod missed;
 mod pages;
 mod requests;
+mod search;
 mod show;
 mod sweep;
 mod wakers;
@@ -47,6 +48,7 @@ use leftovers::Leftovers;
 pub(crate) use missed::missed;
 use pages::{Pages, Topic};
 pub(crate) use requests::{can_be_told, cancel, end_if_idle, resolve, resume, wake_moved};
+pub(crate) use search::search;
 pub(crate) use show::{child_in, counts, list, status, total};
 pub(crate) use wakers::{serve, take_deployed_version, wake_if_paced};
 pub(crate) use waves::waves;
@@ -57,6 +59,7 @@ pub(crate) struct Sleepers {
     keys: TableKeys,
     pages: RefCell<Pages>,
     census: RefCell<Census>,
+    latest: RefCell<search::Latest>,
     entrances: entries::Entrances,
     /// Held while a resume reads journals, because many resumes come at once, and journals may be long.
     reading: tokio::sync::Mutex<()>,
@@ -101,6 +104,7 @@ impl Sleepers {
             self.census.borrow_mut().note(base, key, exists);
             admission.lines.note_write(key, exists);
             if exists && let Some(due) = wait::Due::parse(key) {
+                self.latest.borrow_mut().note(due, written_ns);
                 admission.budgets.note_end_of_run(due.root, Some(due.queue.state));
                 base.ages.borrow_mut().note(record.seq(), base.now_ns());
             }
@@ -123,6 +127,11 @@ impl Sleepers {
     /// Whether all sleepers are counted.
     pub(crate) fn are_counted(&self) -> bool {
         self.census.borrow().is_complete()
+    }
+
+    /// How many sleepers a function has in a state.
+    pub(crate) fn count(&self, state: State, function: &str) -> u64 {
+        self.census.borrow().by_queue.of(&Queue::of(state, function)) as u64
     }
 
     /// How many holders and how many waiters are suspended, by the hash of their queue.

@@ -52,10 +52,6 @@ impl Streaks {
     pub(crate) fn is_failing(&self, function: &FunctionName, now_ns: u64) -> bool {
         self.0.get(function).is_some_and(|streak| streak.is_long(now_ns))
     }
-
-    pub(crate) fn failing(&self, now_ns: u64) -> impl Iterator<Item = &FunctionName> {
-        self.0.iter().filter(move |(_, streak)| streak.is_long(now_ns)).map(|(name, _)| name)
-    }
 }
 
 #[cfg(test)]
@@ -70,8 +66,8 @@ mod tests {
             (0..FAILING_FROM).for_each(|_| _ = streaks.note_failure(name(function), 0));
         }
 
-        assert_eq!(streaks.failing(OVER_AFTER_NS - 1).count(), 2);
-        assert_eq!(streaks.failing(OVER_AFTER_NS).count(), 0);
+        let failing = |now_ns| ["f", "g"].map(|it| streaks.is_failing(&name(it), now_ns));
+        assert_eq!([OVER_AFTER_NS - 1, OVER_AFTER_NS].map(failing), [[true; 2], [false; 2]]);
         assert_eq!((streaks.note_failure(name("f"), OVER_AFTER_NS), streaks.0.len()), (1, 1));
     }
 }

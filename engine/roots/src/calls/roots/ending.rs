@@ -25,6 +25,7 @@ use super::setbacks::after_trim;
 use super::{Root, memory, overload};
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::{Base, Ended, client_end};
+use crate::calls::failing::{self, End};
 use crate::calls::{Calls, queues, sleepers};
 
 /// Handles an attempt that has ended: answers the callers, and then logs the end.
@@ -165,7 +166,8 @@ pub(super) fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source
     count(&calls.base.metrics.roots_finished_total);
     let is_expected = end.status == Status::Failed
         && ErrorKind::split(&end.result.bytes()).1 == ErrorKind::Expected;
-    if matches!(ended, Ended::Failed(_) | Ended::InDoubt(_)) && !is_expected {
+    let is_error = matches!(ended, Ended::Failed(_) | Ended::InDoubt(_)) && !is_expected;
+    if is_error {
         count(&calls.base.metrics.roots_failed_total);
     }
     if end.status == Status::Cancelled {
@@ -188,6 +190,7 @@ pub(super) fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source
     }
     if source == Source::Attempt {
         overload::note_end(calls, root);
+        failing::note_end(calls, root, if is_error { End::Error } else { End::Well });
         root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
     }
     if source == Source::Log {

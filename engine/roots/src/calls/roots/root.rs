@@ -322,6 +322,12 @@ impl Root {
         self.life.borrow().is_resting() || self.whereabouts.get() == Whereabouts::Queue
     }
 
+    /// Whether the root is tried again, and has failed for longer than a caller waits.
+    pub(crate) fn keeps_failing(&self, now_ns: u64) -> bool {
+        let (failures, for_ns) = self.life.borrow().failures(now_ns);
+        failures > 0 && for_ns > CALLER_TIMEOUT_NS
+    }
+
     /// The error for which the root is parked; `None` if it is not.
     pub(crate) fn parked(&self) -> Option<String> {
         self.life.borrow().parked().map(str::to_owned)

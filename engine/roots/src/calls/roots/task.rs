@@ -16,6 +16,7 @@ use crate::base::limits::Limits;
 use crate::base::{Base, sources};
 use crate::calls::Calls;
 use crate::calls::admission::FAILING_FROM;
+use crate::calls::failing::{self, End};
 use crate::calls::messages::Invoked;
 use crate::calls::sleepers::Deferral;
 
@@ -153,6 +154,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, mut setback: Setback) -> 
         | Setback::Fault(_) => {}
     }
 
+    let end = if matches!(setback, Setback::NoRoom(_)) { End::Hindered } else { End::GivenUp };
     let mut event = Event::BrokeOff(setback, circumstances(calls, root));
     let answer = loop {
         match root.note(&calls.base, event)? {
@@ -179,7 +181,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, mut setback: Setback) -> 
                 root.tell(&Invoked::Parked { error });
                 return None;
             }
-            Action::GiveUp(error) => break Invoked::GaveUp { error },
+            Action::GiveUp(error) => break give_up(calls, root, error, end),
             Action::Refuse(why) if root.is_abandoned() => break Invoked::Overloaded(why),
             Action::Refuse(why) => {
                 break calls.refusals.borrow_mut().note(why, calls.base.now_ns());
@@ -197,9 +199,18 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, mut setback: Setback) -> 
     Some(Exit::Done)
 }
 
+/// Counts and lists a root that is given up. Returns the answer for its callers.
+fn give_up(calls: &Calls, root: &Root, error: String, end: End) -> Invoked {
+    count(&calls.base.metrics.roots_given_up_total);
+    failing::note_end(calls, root, end);
+    calls.unsuccessful.borrow_mut().note_given_up(root, &error);
+    Invoked::GaveUp { error }
+}
+
 /// Counts a failure of a root's function, and logs it.
 fn note_failure(calls: &Calls, root: &Root, error: &str) {
     let (function, attempt) = (root.function_name(), root.attempts());
+    calls.base.metrics.functions().note_failed_attempt(&function);
     let in_a_row = calls.admission.borrow_mut().streaks.note_failure(function, calls.base.now_ns());
     if in_a_row < FAILING_FROM {
         tracing::info!(root = %root.id, attempt, error, "an attempt failed");

@@ -1,4 +1,4 @@
-//! The latest roots that failed or were cancelled, so that `halfmoon invocations` can list them.
+//! The latest roots that failed, were given up or were cancelled, so that `halfmoon invocations` lists them.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -7,7 +7,7 @@ use halfmoon_wire::InstanceId;
 use super::Root;
 use crate::base::trail::Requested;
 use crate::base::{Base, Ended};
-use crate::calls::listing::{age_ms, state_after};
+use crate::calls::listing::{age_ms, cut, state_after};
 use crate::calls::messages::{ListedRoot, State};
 
 /// How many roots each engine remembers. These are enough to notice a bad release, and the log has all
@@ -18,6 +18,7 @@ const REMEMBERED_MAX: usize = 1024;
 struct UnsuccessfulRoot {
     id: InstanceId,
     state: State,
+    is_given_up: bool,
     function: Option<String>,
     attempts: u32,
     error: Option<String>,
@@ -40,8 +41,21 @@ pub(crate) struct Unsuccessful {
 impl Unsuccessful {
     /// Notes a root that has ended, if it failed or was cancelled.
     pub(super) fn note(&mut self, root: &Root, ended: &Ended) {
+        self.remember(root, state_after(ended), false);
+    }
+
+    /// Notes a root that was given up for this error.
+    pub(super) fn note_given_up(&mut self, root: &Root, error: &str) {
+        self.remember(root, (State::Failed, Some(cut(error))), true);
+    }
+
+    fn remember(
+        &mut self,
+        root: &Root,
+        (state, error): (State, Option<String>),
+        is_given_up: bool,
+    ) {
         self.forget(root.id);
-        let (state, error) = state_after(ended);
         if state == State::Succeeded {
             return;
         }
@@ -50,6 +64,7 @@ impl Unsuccessful {
         self.latest.push_back(UnsuccessfulRoot {
             id: root.id,
             state,
+            is_given_up,
             function: root.function_text(),
             attempts: root.attempts(),
             error,
@@ -78,6 +93,8 @@ impl Unsuccessful {
             state: root.state.clone(),
             function: root.function.clone(),
             age_ms: age_ms(base, root.began_ns, root.started_ns),
+            started_at_ms: root.started_ns.map(|ns| ns / 1_000_000),
+            given_up: root.is_given_up,
             attempts: root.attempts,
             error: root.error.clone(),
             engine: base.me.engine.0,

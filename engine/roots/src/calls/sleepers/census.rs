@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use halfmoon_host::counts::Counts;
 use halfmoon_host::sync::give_way;
 use halfmoon_wire::broken;
 use halfmoon_wire::wait::line::Standing;
-use halfmoon_wire::wait::{self, Due, State};
+use halfmoon_wire::wait::{self, Due, Queue, State};
 
 use super::keys::list_patiently;
 use crate::base::Base;
@@ -19,6 +20,8 @@ use crate::calls::Calls;
 pub(super) struct Census {
     /// The keys before this one are counted.
     counted_before: Vec<u8>,
+    /// The sleepers of each function in each state.
+    pub(super) by_queue: Counts<Queue>,
     /// The holders and the waiters of each queue, by its hash.
     pub(super) members: BTreeMap<u64, [u64; 2]>,
     /// The number of watchers, by the first bits of their objects' marks. It is empty before the first one.
@@ -48,6 +51,10 @@ impl Census {
     fn add(&mut self, base: &Base, key: &[u8], has_come: bool) {
         if let Some(due) = Due::parse(key) {
             add_to_metrics(base, due, has_come);
+            match has_come {
+                true => self.by_queue.add(due.queue, 1),
+                false => self.by_queue.remove(&due.queue, 1),
+            }
         } else if let Some(Standing { line, member }) = Standing::parse(key) {
             let count =
                 &mut self.members.entry(line.queue).or_default()[usize::from(member.is_waiter)];

@@ -128,7 +128,11 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
     if let Some(ids) = &filter.ids {
         return list_by_ids(calls, filter, ids).await;
     }
+    read(calls, &first_keys(calls, filter).await?).await
+}
 
+/// The keys of the roots that [`list`] has.
+pub(super) async fn first_keys(calls: &Calls, filter: &Filter) -> Result<Vec<Due>, Halt> {
     let mut chosen = Vec::new();
     for state in [
         wait::State::Parked,
@@ -140,7 +144,11 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
         choose(calls, filter, state, &mut chosen).await?;
     }
     chosen.truncate(filter.limit + 1);
+    Ok(chosen)
+}
 
+/// Describes the roots with these keys, as far as they are still suspended.
+pub(super) async fn read(calls: &Calls, chosen: &[Due]) -> Result<Vec<ListedRoot>, Halt> {
     let mut listed = Vec::new();
     for some in chosen.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(&calls.base);
@@ -250,6 +258,7 @@ pub(super) fn describe(base: &Base, image: &Image) -> ListedRoot {
         key: key_text(&image.init.provenance),
         function: Some(image.init.function.to_string()),
         age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
+        started_at_ms: began_ns.map(|ns| ns / 1_000_000),
         attempts: image.carried.failures.attempts,
         engine: image.engine.0,
         ..listing::row(status(base, image))
