@@ -46,9 +46,15 @@ impl Browser {
 
         let profile = format!("--user-data-dir={}", profile.display());
         let mut flags = vec!["--headless", "--disable-gpu", "--disable-component-update", &profile];
+        flags.push("--disable-background-networking");
         // The sandbox of Chromium does not start for root.
         flags.extend(geteuid().is_root().then_some("--no-sandbox"));
-        let wanted = json!({"goog:chromeOptions": {"args": flags}, "timeouts": {"script": null}});
+        let wanted = json!({
+            "goog:chromeOptions": {"args": flags},
+            "timeouts": {"script": null},
+            // Each cluster with HTTPS has an authority of its own.
+            "acceptInsecureCerts": true,
+        });
         let session = browser.command("", &json!({"capabilities": {"alwaysMatch": wanted}}));
         browser.session = format!("{}/{}", browser.session, session["sessionId"].as_str()?);
         Some(browser)
@@ -96,6 +102,11 @@ impl Browser {
             }
             form.querySelector('button:not([type])').click();";
         self.evaluate(script, &json!([form, fields]));
+    }
+
+    /// The text that a person sees.
+    pub fn visible(&self) -> String {
+        self.evaluate("return document.body.innerText;", &json!([])).as_str().unwrap().to_owned()
     }
 
     /// The texts of all elements that fit a selector.

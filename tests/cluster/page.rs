@@ -1,5 +1,8 @@
 //! The web page, in a browser.
 
+mod addresses;
+mod truth;
+
 use std::time::SystemTime;
 
 use halfmoon_api::functions::DeployQuery;
@@ -26,7 +29,7 @@ fn check(browser: &Browser, selector: &str, text: &str) {
     assert_eq!(browser.evaluate(script, &json!([])), json!([0, "Halfmoon", 0]), "{text}");
 }
 
-/// Presses a button, answers its dialog, and waits until the engine has accepted the request.
+/// Presses a button, answers its dialog, and waits until the page says that the act is done.
 fn act(browser: &Browser, verb: &str, fields: &[(&str, &str)]) {
     browser.click("main button", verb);
     browser.submit("dialog[open] form", fields);
@@ -122,7 +125,7 @@ fn the_page_shows_text_as_text_and_acts_with_the_rights_of_its_token() {
 
     browser.click("nav a", "Calls");
     browser.enter("input[name=function]", MARKUP);
-    check(&browser, "main:not(:has(table))", "");
+    check(&browser, "main:has(.search):not(:has(table)) .notice.bad", "is not a name");
 
     // Each token is offered only what it may do.
     let call = format!("{page}#call?id={id}");
@@ -139,7 +142,7 @@ fn the_page_shows_text_as_text_and_acts_with_the_rights_of_its_token() {
     check(&browser, "dd", "admin");
     browser.enter("input[type=password]", &front);
     browser.open(&format!("{page}#calls"));
-    check(&browser, ".notice", "needs the right `admin`");
+    check(&browser, ".notice", "needs the right `read`");
     browser.enter("input[name=id]", &id);
     act(&browser, "Cancel", &[]);
     check(&browser, ".state", "the call was cancelled");
@@ -350,7 +353,7 @@ fn repair_many(browser: &Browser, dev: &Dev) {
     };
 
     start_many("keep", "1\n2\n\n3\n");
-    check(browser, "#message .good", "3 requests");
+    check(browser, "#message .good", "3 started");
     select_all(browser, dev, "state=waiting", 3);
     browser.click("tbody input", "");
     assert_eq!(browser.texts(".selection button"), ["Resolve", "Cancel", "Force cancel"]);
@@ -367,7 +370,7 @@ fn repair_many(browser: &Browser, dev: &Dev) {
     // One call is not started, because its key has another input. A forced cancel has made no undo call.
     start(dev, &["refuse", "other", "--key", "refuse-2"]);
     start_many("refuse", "1\n2\n3");
-    check(browser, "#message", "2 of 3 requests.line 2: the idempotency key was used");
+    check(browser, "#message", "2 started, 1 refused.line 2: the idempotency key was used");
 
     visit(browser, dev, "calls?state=failed&function=refuse");
     browser.until_shown("tr:has(td .faint) ~ tr:has(td .faint) ~ tr:has(td .faint)", "unnoticed");

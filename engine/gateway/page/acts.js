@@ -2,7 +2,7 @@
 
 import { Refusal, forEach } from "./api.js";
 import { buttons, choice, element, labelled, nodes, notice, remark } from "./dom.js";
-import { count, counted } from "./format.js";
+import { count } from "./format.js";
 
 /** @typedef {import("./dom.js").Child} Child */
 
@@ -11,7 +11,13 @@ import { count, counted } from "./format.js";
  * @property {string} question
  * @property {string} [about] what the act does, and what it does not
  * @property {Child[]} [fields]
+ * @property {string} [yes] the text of the button that confirms, if the verb alone would not be clear
  * @property {() => Promise<Child>} run sends the requests, and returns what the user is told
+ */
+
+/**
+ * What has become of one item of an act, in words that follow a number, and whether that is what was asked.
+ * @typedef {[words: string, isDone: boolean]} Outcome
  */
 
 /** The most requests of one act whose errors are shown. */
@@ -41,10 +47,10 @@ export function button(verb, act, look) {
  * @param {Act} act
  * @param {string} [look]
  */
-function ask(verb, { question, about, fields = [], run }, look) {
+function ask(verb, { question, about, fields = [], yes = verb, run }, look) {
   const trouble = element("div", { role: "alert" });
-  const back = element("button", { type: "button", onclick: () => dialog.close() }, "Back");
-  const answers = buttons(back, element("button", { className: `main ${look ?? ""}` }, verb));
+  const back = element("button", { type: "button", onclick: () => dialog.close() }, "Do nothing");
+  const answers = buttons(back, element("button", { className: `main ${look ?? ""}` }, yes));
   const parts = [element("h2", {}, question), about && remark(about), ...fields, trouble, answers];
   const controls = element("fieldset", {}, ...parts);
   const form = element("form", {}, controls);
@@ -69,30 +75,36 @@ function ask(verb, { question, about, fields = [], run }, look) {
   dialog.showModal();
 }
 
-/** @type {(verb: string, what?: string) => HTMLElement} */
-export const accepted = (verb, what = "the request") =>
-  notice("good", `${verb}: the engine has accepted ${what}.`);
-
 /**
  * Sends a request for each item, and says what has become of them. One error does not stop the others.
+ * If it is not known what has become of some, the dialog stays, because each act can be sent again.
  * @template Item
  * @param {string} verb
  * @param {Item[]} items
  * @param {(item: Item) => string} nameOf
- * @param {(item: Item) => Promise<unknown>} request
+ * @param {(item: Item) => Promise<Outcome>} request
  */
 export async function runForAll(verb, items, nameOf, request) {
-  if (items.length === 1) return request(items[0]).then(() => accepted(verb));
+  const answers = await forEach(items, request);
+  if (answers.length === 1 && answers[0] instanceof Refusal) throw answers[0];
 
-  const errors = (await forEach(items, request)).flatMap((answer, index) =>
+  /** @type {Outcome[]} */
+  const outcomes = answers.map((answer) =>
+    answer instanceof Refusal ? [answer.isUnsure ? "not known" : "refused", false] : answer,
+  );
+  const counts = /** @type {Map<string, number>} */ (new Map());
+  for (const [words] of outcomes) counts.set(words, (counts.get(words) ?? 0) + 1);
+  const sum = `${Array.from(counts, ([words, number]) => `${count(number)} ${words}`).join(", ")}.`;
+  if (answers.some((answer) => answer instanceof Refusal && answer.isUnsure)) {
+    throw new Refusal(null, `${sum} Send it again: what is done already is not done twice.`);
+  }
+
+  const errors = answers.flatMap((answer, index) =>
     answer instanceof Refusal ? [`${nameOf(items[index])}: ${answer.message}`] : [],
   );
-  const all = counted(items.length, "request");
-  if (errors.length === 0) return accepted(verb, all);
-
-  const sum = `${verb}: the engine has accepted ${count(items.length - errors.length)} of ${all}.`;
   const rest = errors.length > ERRORS_SHOWN_MAX ? [`… and ${errors.length - ERRORS_SHOWN_MAX} more.`] : [];
-  return notice("bad", sum, ...errors.slice(0, ERRORS_SHOWN_MAX), ...rest);
+  const tone = errors.length > 0 ? "bad" : outcomes.every(([, isDone]) => isDone) ? "good" : "warn";
+  return notice(tone, `${verb}: ${sum}`, ...errors.slice(0, ERRORS_SHOWN_MAX), ...rest);
 }
 
 /**

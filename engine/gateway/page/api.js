@@ -1,6 +1,7 @@
 // Requests to the engine that has served the page.
 
 import { queryOf } from "./dom.js";
+import { withJsonAsText } from "./exact.js";
 
 /** @typedef {import("./openapi.js").components["schemas"]} Schemas */
 /** @typedef {Record<string, string | null | undefined>} Query */
@@ -14,6 +15,12 @@ const AT_ONCE_MAX = 4;
 
 /** The errors that tell what has become of a call which was begun. */
 const ENDS = ["function_failed", "in_doubt", "cancelled", "parked"];
+
+/** The members of documents that have users' JSON, and those that have the same as text. */
+const USERS_JSON = new Map([
+  ["History", { name: "input", level: 1, as: "input_text" }],
+  ["Page", { name: "value", level: 3, as: "text" }],
+]);
 
 /** The token is kept until the browser's tab is closed, and no other tab sees it. */
 export const token = {
@@ -32,6 +39,11 @@ export class Refusal extends Error {
     super(message);
     this.status = status;
     this.code = code;
+  }
+
+  /** Whether the request may have been carried out. An error without a code is from a proxy. */
+  get isUnsure() {
+    return this.status === null || this.code === "unknown" || (this.status >= 500 && !this.code);
   }
 }
 
@@ -60,7 +72,7 @@ async function exchange(method, path, query, content) {
   const error = !answer.ok && isJson ? JSON.parse(text).error : undefined;
   const why = error?.message ?? `The answer has the status ${answer.status}.`;
   const refusal = answer.ok ? null : new Refusal(answer.status, why, error?.code);
-  return { text, bytes, refusal, call: answer.headers.get("halfmoon-instance") };
+  return { status: answer.status, text, bytes, refusal, call: answer.headers.get("halfmoon-instance") };
 }
 
 /**
@@ -77,6 +89,20 @@ export async function send(method, path, query = {}, content) {
 }
 
 /**
+ * Asks for a change. Returns the status of the answer, and its document.
+ * @template {keyof Schemas} Name
+ * @param {Name} _type the name of the document in the description of the API
+ * @param {string} path
+ * @param {Query} [query]
+ * @returns {Promise<[number, Schemas[Name]]>}
+ */
+export async function post(_type, path, query = {}) {
+  const { status, text, refusal } = await exchange("POST", path, query);
+  if (refusal) throw refusal;
+  return [status, JSON.parse(text)];
+}
+
+/**
  * Gets the bytes of an answer.
  * @param {string} path
  * @param {Query} query
@@ -88,7 +114,7 @@ export async function getBytes(path, query) {
 }
 
 /**
- * Sends a request that begins a call. Returns the call's id, even if the call has failed already.
+ * Sends a request that begins a call. Returns the call's id, and the error with which it has failed already.
  * @param {string} path
  * @param {Content} [content]
  * @param {Record<string, string>} [query]
@@ -96,7 +122,7 @@ export async function getBytes(path, query) {
 export async function begin(path, content, query = {}) {
   const { refusal, call } = await exchange("POST", path, query, content);
   if (refusal && !ENDS.includes(refusal.code ?? "")) throw refusal;
-  return call;
+  return { id: call, error: refusal };
 }
 
 /** The rights of the token. A view offers only the acts that they allow. */
@@ -138,25 +164,14 @@ export async function forEach(items, request) {
 /**
  * Gets a document of the API.
  * @template {keyof Schemas} Name
- * @param {Name} _type the name of the document in the description of the API
+ * @param {Name} type the name of the document in the description of the API
  * @param {string} path
  * @param {Query} [query]
  * @returns {Promise<Schemas[Name]>}
  */
-export async function get(_type, path, query) {
-  return JSON.parse(await send("GET", path, query), keepLongIntegers);
-}
-
-/**
- * JavaScript would round an integer of more than 53 bits, such as an id in a user's value. This keeps its
- * digits for `JSON.stringify`, in browsers that can.
- * @param {string} _key
- * @param {unknown} value
- * @param {{source: string}} [context]
- */
-function keepLongIntegers(_key, value, context) {
-  const isRounded = Number.isInteger(value) && !Number.isSafeInteger(value);
-  return isRounded && context ? Reflect.get(JSON, "rawJSON")(context.source) : value;
+export async function get(type, path, query) {
+  const [json, member] = [await send("GET", path, query), USERS_JSON.get(type)];
+  return JSON.parse(member ? withJsonAsText(json, member) : json);
 }
 
 /**

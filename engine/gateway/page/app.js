@@ -6,13 +6,18 @@ import { call } from "./call.js";
 import { calls } from "./calls.js";
 import { element, facts, heading, nodes, notice, remark, section } from "./dom.js";
 import { functions, schedules } from "./functions.js";
+import { noteDrawn, noteNoAnswer, notePaused } from "./news.js";
 import { overview } from "./overview.js";
 import { queue, queues } from "./queues.js";
+import { redraw } from "./redraw.js";
 import { isQuick } from "./search.js";
 import { objects, tables } from "./tables.js";
 
 /** The pause between two drawings of a live view. */
 const REFRESH_MS = 2000;
+
+/** The page says that it has no answer once a drawing has taken this long. */
+const ANSWER_WITHIN_MS = 2000;
 
 /**
  * @typedef {object} View
@@ -50,44 +55,56 @@ async function show() {
   }
 
   for (let isFirst = true; own === latest; isFirst = false) {
-    if (isFirst || !document.hidden) {
-      const parts = nodes(await draw(view, searchParams));
-      if (own === latest && (isFirst || !isInUse())) replaceChanged(parts, isFirst);
+    const late = setTimeout(() => own === latest && noteNoAnswer(), ANSWER_WITHIN_MS);
+    const { parts, trouble } = await draw(view, searchParams);
+    clearTimeout(late);
+    if (own !== latest) return;
+
+    const use = !isFirst && useOfView();
+    if (use) {
+      notePaused(use, trouble);
+    } else {
+      if (isFirst) main.replaceChildren(...nodes(parts));
+      else redraw(main, nodes(parts));
+      noteDrawn();
     }
     if (!(view.isLive instanceof Function ? view.isLive(searchParams) : view.isLive)) return;
+
     await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
+    if (document.hidden && own === latest) {
+      notePaused("while the page was hidden");
+      await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+    }
   }
-}
-
-/** @type {(view: View, parameters: URLSearchParams) => ReturnType<View["draw"]>} */
-async function draw(view, parameters) {
-  try {
-    return await view.draw(parameters);
-  } catch (error) {
-    const needsToken = error instanceof Refusal && (error.status === 401 || error.status === 403);
-    const why = notice("bad", error instanceof Refusal ? error.message : String(error));
-    return needsToken ? [why, ...tokenForm()] : [why];
-  }
-}
-
-/** Whether the user has selected some text or some rows of the view. A new drawing would undo that. */
-function isInUse() {
-  if (main.querySelector("input:checked")) return true;
-
-  const selection = getSelection();
-  return selection !== null && !selection.isCollapsed && main.contains(selection.anchorNode);
 }
 
 /**
- * Shows the parts of a view. A part that has not changed stays, with its focus and what was typed into it.
- * @param {Node[]} parts
- * @param {boolean} replacesAll
+ * The parts of a view, or those of the error that has kept it from being drawn.
+ * @param {View} view
+ * @param {URLSearchParams} parameters
+ * @returns {Promise<{parts: import("./dom.js").Child[], trouble?: string}>}
  */
-function replaceChanged(parts, replacesAll) {
-  const shown = [...main.childNodes];
-  if (replacesAll || shown.length !== parts.length) return main.replaceChildren(...parts);
+async function draw(view, parameters) {
+  try {
+    return { parts: await view.draw(parameters) };
+  } catch (error) {
+    const trouble = error instanceof Refusal ? error.message : String(error);
+    const status = error instanceof Refusal ? error.status : null;
+    if (status !== 401 && status !== 403) return { parts: [notice("bad", trouble)], trouble };
 
-  parts.forEach((part, index) => part.isEqualNode(shown[index]) || shown[index].replaceWith(part));
+    // Nothing is wrong if the user has yet to give a token, or has one for other views.
+    const tone = status === 401 && token.get() ? "bad" : "quiet";
+    return { parts: [notice(tone, trouble), ...tokenForm()], trouble };
+  }
+}
+
+/** Says so if the user has selected some text or some rows of the view. A new drawing would undo that. */
+function useOfView() {
+  if (main.querySelector("input:checked")) return "while calls are ticked";
+
+  const selection = getSelection();
+  const hasText = selection !== null && !selection.isCollapsed && main.contains(selection.anchorNode);
+  return hasText && "while text is selected";
 }
 
 function tokenForm() {

@@ -4,9 +4,10 @@ import { Refusal, get, optional, rights, unlessRefused } from "./api.js";
 import { callButtons, openPromises, resolveButton } from "./call-acts.js";
 import { address, buttons, code, columns, element, heading, link, nodes } from "./dom.js";
 import { remark, row, section } from "./dom.js";
-import { clock, data, duration, size, time } from "./format.js";
+import { data, keyPreview } from "./exact.js";
+import { clock, duration, size, time } from "./format.js";
 import { versionName } from "./functions.js";
-import { TONES, UNFINISHED, functionLink, stateBadge, stateOf, withLinks } from "./states.js";
+import { TONES, UNFINISHED, functionLink, listedState, stateBadge, stateOf, withLinks } from "./states.js";
 import { beginning, steps, took, withFractions } from "./steps.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
@@ -19,23 +20,29 @@ const LEVEL_TONES = { error: "bad", warn: "warn" };
 
 /** @param {URLSearchParams} parameters */
 export async function call(parameters) {
-  const path = `v1/invocations/${encodeURIComponent(parameters.get("id")?.trim() ?? "")}`;
+  const asked = parameters.get("id")?.trim() ?? "";
+  if (!/^[0-9a-f]+$/i.test(asked)) throw new Refusal(400, "The id of a call has 32 hexadecimal digits.");
+
+  const path = `v1/invocations/${asked}`;
   const [shown, history, versions, may] = await Promise.all([
-    optional(get("Invocation", path)),
+    optional(get("Invocation", path, { exact: "true" })),
     optional(get("History", `${path}/history`)),
     optional(get("Versions", "v1/versions")),
     rights(),
   ]);
   const [call, known] = [unlessRefused(shown), unlessRefused(history)];
   // Engines may have the steps of a call for longer than its result.
-  const id = shown instanceof Refusal ? shown.code === "unknown_invocation" && known?.id : shown.id;
+  const isUnknown = shown instanceof Refusal && shown.code === "unknown_invocation";
+  const listed = isUnknown ? await inList(asked) : undefined;
+  const id = call?.id ?? (isUnknown && (known ?? listed)?.id);
   if (!id) throw shown;
 
   const [logs, promises] = await Promise.all([
     known && optional(get("Logs", "v1/logs", { invocation: id })),
     known ? openPromises(known) : [],
   ]);
-  const [name, state] = [call?.function ?? known?.function, call ? stateOf(call) : "ended"];
+  const name = call?.function ?? known?.function ?? listed?.function;
+  const state = call ? stateOf(call) : listed ? listedState(listed) : "ended";
   const acts = known ? (known.acts ?? []) : UNFINISHED.includes(state) ? ["cancel"] : [];
   const key = known?.key && element("span", { className: "subtitle" }, known.key);
 
@@ -50,11 +57,31 @@ export async function call(parameters) {
       Took: known && length(known),
       Attempts: (call?.attempts ?? 0) > 1 && call?.attempts,
     }),
-    call && explanation(call, acts, promises),
+    call ? explanation(call, acts, promises, may) : listed?.error && lastError(listed),
     sideBySide(known && input(known), call && state === "succeeded" && result(call)),
     section("Steps", ...(history instanceof Refusal ? [remark(history.message)] : allSteps(history, state))),
     logs && section("Log", ...(logs instanceof Refusal ? [remark(logs.message)] : lines(logs))),
   ];
+}
+
+/**
+ * A call as the lists have it. Only they tell of one that was given up.
+ * @param {string} id
+ */
+async function inList(id) {
+  const list = await optional(get("Invocations", "v1/invocations", { id, state: "failed,cancelled" }));
+  return unlessRefused(list)?.invocations[0];
+}
+
+/** @param {Schemas["ListedInvocation"]} listed */
+function lastError({ error, given_up: isGivenUp }) {
+  return element(
+    "section",
+    { className: "state bad" },
+    element("h2", {}, isGivenUp ? "After failed attempts, the call was given up" : "The call has failed"),
+    element("pre", {}, error),
+    isGivenUp && remark("It has had no effect. Its caller may send it again."),
+  );
 }
 
 /** @param {Record<string, import("./dom.js").Child>} values */
@@ -80,8 +107,9 @@ function length({ steps, started_at_ms: started }) {
  * @param {Schemas["Invocation"]} call
  * @param {string[]} acts
  * @param {Schemas["Awaited"][]} promises
+ * @param {string[]} may the rights of the token
  */
-function explanation(call, acts, promises) {
+function explanation(call, acts, promises, may) {
   const { error, trouble, next_in_ms: next, ends_in_ms: ends } = call;
   const [state, why] = [stateOf(call), error?.message ?? trouble];
   if (!why) return null;
@@ -107,29 +135,30 @@ function explanation(call, acts, promises) {
     element("h2", {}, ...(isError ? [titles[state]] : withLinks(sentence))),
     isError && element("pre", {}, why),
     notes.length > 0 && remark(notes.join(" ")),
-    ...promises.map(promise),
+    ...promises.map((open) => promise(open, may)),
   );
 }
 
-/** @param {Schemas["Awaited"]} open */
-function promise(open) {
+/** @type {(open: Schemas["Awaited"], may: string[]) => HTMLElement} */
+function promise(open, may) {
   const place = link(address("table", { name: open.table }), open.table);
-  return row(resolveButton(open), element("span", {}, code(open.key), " in ", place));
+  const name = element("span", {}, code(keyPreview(open.key)), " in ", place);
+  return row(may.includes("resolve") && resolveButton(open), name);
 }
 
 /** @type {(...parts: import("./dom.js").Child[]) => import("./dom.js").Child} */
 const sideBySide = (...parts) => nodes(parts).length > 0 && columns(...parts);
 
 /** @param {Schemas["History"]} history */
-function input({ input, input_text: text, input_bytes: bytes, input_len: length }) {
-  if (input === undefined && !text && !bytes) return null;
+function input({ input_text: text, input_bytes: bytes, input_len: length }) {
+  if (!text && !bytes) return null;
   const cut = length && remark(`This is the beginning of ${size(length)}.`);
-  return section("Input", element("pre", {}, data(input, text, bytes, 2)), cut);
+  return section("Input", element("pre", {}, data(text, bytes)), cut);
 }
 
 /** @param {Schemas["Invocation"]} call */
-function result({ result, result_text: text, result_bytes: bytes }) {
-  const shown = text === "" ? remark("It is empty.") : element("pre", {}, data(result, text, bytes, 2));
+function result({ result_text: text, result_bytes: bytes }) {
+  const shown = text === "" ? remark("It is empty.") : element("pre", {}, data(text, bytes));
   return section("Result", shown);
 }
 

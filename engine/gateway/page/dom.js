@@ -36,14 +36,17 @@ export function nodes(children) {
  * @param {Record<string, string | null | undefined>} parameters
  */
 export function address(view, parameters) {
-  const query = queryOf(parameters);
+  const query = queryOf(Object.fromEntries(Object.entries(parameters).filter(([, value]) => value)));
   return query ? `#${view}?${query}` : `#${view}`;
 }
 
-/** @param {Record<string, string | null | undefined>} parameters */
+/**
+ * The query of a request. It keeps empty parameters, because a key may be empty.
+ * @param {Record<string, string | null | undefined>} parameters
+ */
 export function queryOf(parameters) {
-  const given = Object.entries(parameters).flatMap(([name, value]) => (value ? [[name, value]] : []));
-  return new URLSearchParams(given).toString();
+  const given = Object.entries(parameters).filter(([, value]) => typeof value === "string");
+  return new URLSearchParams(/** @type {string[][]} */ (given)).toString();
 }
 
 /** @type {(href: string, ...children: Child[]) => HTMLElement} */

@@ -4,7 +4,7 @@
 const PREVIEW_MAX_CHARACTERS = 160;
 
 /** The most bytes that are shown in hex. */
-const HEX_MAX_BYTES = 16 * 1024;
+export const HEX_MAX_BYTES = 16 * 1024;
 
 /** @type {[unit: string, ms: number][]} */
 const TIME_UNITS = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1000]];
@@ -38,6 +38,9 @@ export function time(moment) {
   return new Date(moment).toLocaleString("sv-SE");
 }
 
+/** @type {(ms: number) => string} */
+export const timeOfDay = (ms) => time(ms).split(" ")[1];
+
 /**
  * The time of day, with its ms. It has its date if an earlier time was on another day.
  * @param {number} ms Unix time
@@ -51,6 +54,9 @@ export function clock(ms, earlierMs) {
 
 /** @type {(number: number, thing: string) => string} */
 export const counted = (number, thing) => `${count(number)} ${thing}${number === 1 ? "" : "s"}`;
+
+/** @type {(text: string) => string} */
+export const sentence = (text) => `${text.charAt(0).toUpperCase()}${text.slice(1).replace(/\.$/, "")}.`;
 
 /**
  * The first digits of an id or a version.
@@ -86,20 +92,6 @@ export function textOrHex(bytes) {
   }
   const pairs = Array.from(bytes.subarray(0, HEX_MAX_BYTES), (byte) => byte.toString(16).padStart(2, "0"));
   const lines = pairs.join(" ").replace(/(.{47}) /g, "$1\n");
-  return `${size(bytes.length)} in hex:\n${lines}${bytes.length > HEX_MAX_BYTES ? " …" : ""}`;
-}
-
-/** @param {string} digits */
-export const fromBase64 = (digits) => Uint8Array.from(atob(digits), (letter) => letter.charCodeAt(0));
-
-/**
- * Shows users' data, which an answer has as JSON, as text, or as bytes.
- * @param {unknown} json
- * @param {string | null | undefined} text
- * @param {ArrayLike<number> | null | undefined} bytes
- * @param {number} [indent]
- */
-export function data(json, text, bytes, indent) {
-  if (json !== undefined) return JSON.stringify(json, null, indent);
-  return textOrHex(bytes ? Uint8Array.from(bytes) : new TextEncoder().encode(text ?? ""));
+  const part = bytes.length > HEX_MAX_BYTES ? `The first ${count(HEX_MAX_BYTES)} of ` : "";
+  return `${part}${counted(bytes.length, "byte")} in hex:\n${lines}${part && " …"}`;
 }

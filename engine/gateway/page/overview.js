@@ -1,8 +1,9 @@
 // The view of the cluster's health.
 
-import { Refusal, get, optional } from "./api.js";
+import { Refusal, get, optional, unlessRefused } from "./api.js";
 import { address, badge, columns, element, facts, link, notice, remark, section, table } from "./dom.js";
-import { count, duration, size } from "./format.js";
+import { count, duration, sentence, size } from "./format.js";
+import { callsOf, failures } from "./functions.js";
 import { plots } from "./plots.js";
 import { callLink } from "./states.js";
 
@@ -12,15 +13,25 @@ import { callLink } from "./states.js";
 const TONES = { up: "good", down: "bad", copying: "warn", leaving: "warn" };
 
 export async function overview() {
+  const { rights, namespaces } = await get("Access", "v1/access");
+  if (namespaces || !rights.includes("read")) return ofFunctions(rights);
+
   const [status, cluster, drawn] = await Promise.all([
     get("Status", "v1/status"),
     optional(get("Nodes", "v1/nodes")),
     optional(plots()),
   ]);
 
-  const problems = status.problems?.map(sentence) ?? [];
+  // The list of nodes may know of a loss before the status does.
+  const problems = status.problems ?? [];
+  const down = unlessRefused(cluster)?.nodes.filter((node) => node.state === "down") ?? [];
+  const unnamed = down.filter(({ node }) => !problems.some((text) => text.includes(` ${node} cannot be`)));
+  const all = [...problems, ...unnamed.map(({ role, node }) => `${role} ${node} is down`)].map(sentence);
+  const verdict = all.length > 0 ? notice("bad", ...all) : notice("good", "All is well.");
+  verdict.classList.add("verdict");
   return [
-    problems.length > 0 ? notice("bad", ...problems) : notice("good", "All is well."),
+    verdict,
+    status.suspended?.counted === false && notice("quiet", "The engine is still counting suspended calls."),
     figures(status),
     drawn instanceof Refusal ? section("Rates and latencies", remark(drawn.message)) : drawn,
     section("Nodes", cluster instanceof Refusal ? remark(cluster.message) : nodes(cluster)),
@@ -28,9 +39,16 @@ export async function overview() {
   ];
 }
 
-/** @param {string} problem */
-function sentence(problem) {
-  return `${problem.charAt(0).toUpperCase()}${problem.slice(1)}.`;
+/**
+ * The overview for a token that does not see the whole cluster.
+ * @param {string[]} rights
+ */
+async function ofFunctions(rights) {
+  const why = notice("quiet", "The health of the cluster needs the right `read` in all namespaces.");
+  if (!rights.includes("read") && !rights.includes("deploy")) return [why];
+
+  const list = await get("Functions", "v1/functions", { calls: "true" });
+  return [failures(list), callsOf(list), why];
 }
 
 /** @param {Schemas["Status"]} status */
@@ -46,7 +64,7 @@ function figures({ unfinished_roots_of_cluster: unfinished, suspended }) {
     figure("waiting", "waiting", suspended?.waiting),
     figure("retrying", "retrying", suspended?.retrying, "warn"),
     figure("parked", "parked", suspended?.parked, "bad"),
-    figure("failed", "failed", suspended?.failed, "bad"),
+    figure("failed unnoticed", "failed", suspended?.failed, "bad"),
   );
 }
 

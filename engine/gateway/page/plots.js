@@ -19,7 +19,7 @@ let samples = [];
 
 /** Takes a sample of the counters, and draws all samples. */
 export async function plots() {
-  const series = (await send("GET", "metrics")).matchAll(/^(halfmoon_\S+) (\S+)$/gm);
+  const series = (await send("GET", "metrics")).matchAll(/^(halfmoon_(?:roots|request)\S+) (\S+)$/gm);
   const counters = new Map([...series].map(([, name, value]) => [name, Number(value)]));
   const at = performance.now();
   samples = [...samples.filter((sample) => sample.at > at - SPAN_MS), { at, counters }];
@@ -29,6 +29,7 @@ export async function plots() {
     plot("Calls per second at this engine", intervals, rounded, [
       ["ended", "busy", rate("halfmoon_roots_finished_total")],
       ["with an error", "bad", rate("halfmoon_roots_failed_total")],
+      ["given up", "undo", rate("halfmoon_roots_given_up_total")],
       ["refused", "warn", rate("halfmoon_requests_refused_total")],
     ]),
     plot("Time to a result at this engine", intervals, duration, [

@@ -4,7 +4,8 @@ import { get } from "./api.js";
 import {
   address, badge, code, element, facts, field, form, heading, link, remark, section, table,
 } from "./dom.js";
-import { count, duration, preview } from "./format.js";
+import { keyPreview } from "./exact.js";
+import { count, duration } from "./format.js";
 import { callLink } from "./states.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
@@ -38,7 +39,7 @@ export async function queue(parameters) {
   });
   const own = element("input", { type: "hidden", name: "name", value: name });
   const rows = table(keys, "No call runs or waits.", [
-    ["Key", ({ key }) => key && code(preview(key)), "long"],
+    ["Key", ({ key }) => typeof key === "string" && code(keyPreview(key)), "long"],
     ["Running", ({ running = 0 }) => count(running)],
     ["Waiting", ({ waiting = 0, more_waiting: more }) => count(waiting) + (more ? " or more" : "")],
     ["First calls", ({ calls = [] }) => element("div", {}, ...calls.map(place))],

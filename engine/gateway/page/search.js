@@ -9,6 +9,8 @@ import { TONES, UNFINISHED, stateOf } from "./states.js";
 /** The most calls that an engine lists. */
 export const LISTED_MAX = 1000;
 
+const PARTIAL = "Some calls may be missing: more are suspended than a search reads. Name a function.";
+
 /** @type {Record<string, string[]>} */
 export const GROUPS = { all: Object.keys(TONES), unfinished: UNFINISHED };
 
@@ -19,26 +21,34 @@ export const GROUPS = { all: Object.keys(TONES), unfinished: UNFINISHED };
 export const isQuick = (parameters) => !["key", "from", "to", "limit"].some((name) => parameters.get(name));
 
 /**
+ * The function of a search, as lists name it.
+ * @param {URLSearchParams} parameters
+ */
+export const functionOf = (parameters) =>
+  parameters.get("function")?.trim().replace(/^default\./, "") || null;
+
+/**
  * The calls that fit the parameters of the view, the newest first, and what may be missing.
  * @param {URLSearchParams} parameters
  * @param {string[]} functions the names of all functions
  * @returns {Promise<{calls: Listed[], more: boolean, troubles: string[]}>}
  */
 export async function search(parameters, functions) {
-  const [name, key] = [parameters.get("function")?.trim(), parameters.get("key")?.trim()];
+  const [name, key] = [functionOf(parameters), parameters.get("key")?.trim()];
   const state = parameters.get("state") ?? "all";
   const states = GROUPS[state] ?? [state];
   // A period includes all of its last minute.
   const [since, until] = [moment(parameters.get("from"), 0), moment(parameters.get("to"), 59_999)];
-  const { invocations, more, unanswered } = await get("Invocations", "v1/invocations", {
+  const { invocations, more, partial, unanswered } = await get("Invocations", "v1/invocations", {
     state: states.join(","),
     function: name,
     since_ms: since?.toString(),
     until_ms: until?.toString(),
     newest_first: "true",
-    limit: key ? String(LISTED_MAX) : parameters.get("limit"),
+    limit: key ? String(LISTED_MAX) : parameters.get("limit") || null,
   });
   const troubles = unanswered.map(({ engine, why }) => `Engine ${engine} gives no list: ${why}`);
+  if (partial) troubles.push(PARTIAL);
   const listed = eachOnce(invocations);
   if (!key) return { calls: listed, more, troubles };
 
@@ -49,13 +59,16 @@ export async function search(parameters, functions) {
       if (found.code !== "unknown_invocation") troubles.push(found.message);
       continue;
     }
-    const started = Date.now() - found.age_ms;
+    const started = startOf(found);
     const isOutside = started < (since ?? 0) || started > (until ?? Infinity);
     const isListed = calls.some(({ id }) => id === found.id);
     if (states.includes(found.state) && !isOutside && !isListed) calls.push(found);
   }
-  return { calls: calls.sort((a, b) => a.age_ms - b.age_ms), more, troubles: [...new Set(troubles)] };
+  return { calls: calls.sort((a, b) => startOf(b) - startOf(a)), more, troubles: [...new Set(troubles)] };
 }
+
+/** @type {(call: Listed) => number} */
+const startOf = (call) => call.started_at_ms ?? Date.now() - call.age_ms;
 
 /**
  * A call that changes its state while the engines are asked may be in two of their lists.
@@ -86,7 +99,8 @@ async function withKey(name, key) {
     key,
     function: name,
     state: stateOf(call),
-    age_ms: Date.now() - (history?.started_at_ms ?? NaN),
+    age_ms: NaN,
+    started_at_ms: history?.started_at_ms,
     attempts: call.attempts ?? 0,
     error: call.error?.message ?? call.trouble ?? null,
     next_in_ms: call.next_in_ms ?? null,

@@ -13,9 +13,11 @@ const STARTED_MAX = 1000;
  * @returns {import("./acts.js").Act}
  */
 export function start(name, names = name ? [name] : []) {
-  const typed = element("input", { name: "function", required: true });
+  const typed = element("input", { name: "function", required: true, defaultValue: name ?? "" });
   const chosen = names.length > 0 ? choice("function", names, name) : typed;
-  const key = element("input", { name: "key", placeholder: "optional" });
+  const key = element("input", { name: "key", placeholder: "a random one" });
+  // If an answer is lost and the user confirms again, that is the same call.
+  const ownKey = `page-${crypto.getRandomValues(new BigUint64Array(1))[0].toString(36)}`;
   const isMany = element("input", { type: "checkbox", name: "many" });
   const input = valueFields("Input");
 
@@ -24,10 +26,10 @@ export function start(name, names = name ? [name] : []) {
     const { body, headers } = input.content();
     /** @type {(body: string, suffix?: string) => ReturnType<typeof begin>} */
     const send = (body, suffix = "") =>
-      begin(path, { body, headers: { ...headers, ...keyHeader(key.value.trim(), suffix) } });
+      begin(path, { body, headers: { ...headers, ...keyHeader((key.value.trim() || ownKey) + suffix) } });
 
     if (!isMany.checked) {
-      location.hash = address("call", { id: await send(body) });
+      location.hash = address("call", { id: (await send(body)).id });
       return null;
     }
 
@@ -36,7 +38,9 @@ export function start(name, names = name ? [name] : []) {
     if (inputs.length === 0 || inputs.length > STARTED_MAX) {
       throw new RangeError(`the input has ${inputs.length} lines; 1 to ${STARTED_MAX} are allowed`);
     }
-    const sendLine = (/** @type {typeof lines[number]} */ line) => send(line.text, `-${line.number}`);
+    /** @type {(line: typeof lines[number]) => Promise<import("./acts.js").Outcome>} */
+    const sendLine = async ({ text, number }) =>
+      (await send(text, `-${number}`)).error ? ["started, and failed", false] : ["started", true];
     return runForAll("Start", inputs, (line) => `line ${line.number}`, sendLine);
   };
 
@@ -51,9 +55,6 @@ export function start(name, names = name ? [name] : []) {
 
 /**
  * A browser sends each character of a header as one byte, so the key is encoded first.
- * @type {(key: string, suffix: string) => Record<string, string>}
+ * @type {(key: string) => Record<string, string>}
  */
-function keyHeader(key, suffix) {
-  const bytes = new TextEncoder().encode(key + suffix);
-  return key ? { "idempotency-key": String.fromCharCode(...bytes) } : {};
-}
+const keyHeader = (key) => ({ "idempotency-key": String.fromCharCode(...new TextEncoder().encode(key)) });

@@ -14,10 +14,16 @@ export const TONES = {
   cancelled: "quiet",
 };
 
+/** Engines list such a call as failed. */
+const GIVEN_UP = "given up";
+
 export const UNFINISHED = ["running", "waiting", "retrying", "parked"];
 
 /** @type {(state: string) => HTMLElement} */
-export const stateBadge = (state) => badge(TONES[state] ?? "quiet", state);
+export const stateBadge = (state) => badge(state === GIVEN_UP ? "bad" : (TONES[state] ?? "quiet"), state);
+
+/** @type {(call: {state: string, given_up?: boolean}) => string} */
+export const listedState = (call) => (call.given_up ? GIVEN_UP : call.state);
 
 /** @type {(id: string) => HTMLElement} */
 export const callLink = (id) => link(address("call", { id }), code(short(id)));

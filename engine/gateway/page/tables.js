@@ -2,8 +2,9 @@
 
 import { Refusal, get, getBytes, optional, tablePath } from "./api.js";
 import { address, badge, code, element, facts, field, form, heading } from "./dom.js";
-import { link, remark, section, table } from "./dom.js";
-import { count, data, duration, fromBase64, preview, size, textOrHex } from "./format.js";
+import { link, notice, remark, section, table } from "./dom.js";
+import { fromBase64, keyBytes, keyText, toBase64, utf8 } from "./exact.js";
+import { HEX_MAX_BYTES, count, duration, preview, size, textOrHex } from "./format.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
@@ -54,33 +55,42 @@ function protocol({ protocol, switching_to: next }) {
 export async function objects(parameters) {
   const [name, key] = [parameters.get("name") ?? "", parameters.get("key")];
   const place = { prefix: parameters.get("prefix"), after: parameters.get("after") };
-  const [all, page, value] = await Promise.all([
-    optional(get("Tables", "v1/tables")),
-    get("Page", `${tablePath(name)}/scan`, { ...place, limit: String(PAGE_OBJECTS) }),
-    key === null ? null : optional(getBytes(`${tablePath(name)}/get`, { key })),
+  const inBase64 = (/** @type {string | null} */ text) => toBase64(keyBytes(text ?? ""));
+  const scan = { prefix_base64: inBase64(place.prefix), after: place.after, limit: String(PAGE_OBJECTS) };
+  const [{ tables }, page, value] = await Promise.all([
+    get("Tables", "v1/tables"),
+    optional(get("Page", `${tablePath(name)}/scan`, scan)),
+    key === null ? null : optional(getBytes(`${tablePath(name)}/get`, { key_base64: inBase64(key) })),
   ]);
 
-  const declared = all instanceof Refusal ? undefined : all.tables.find((of) => of.name === name);
-  const keyLink = (/** @type {string} */ key) => link(address("table", { name, ...place, key }), code(key));
-  const ofBase64 = (/** @type {string} */ digits) => code(preview(textOrHex(fromBase64(digits))));
-  const rows = table(page.objects, page.next ? "This page is empty." : "There is no such object.", [
-    ["Key", (of) => (typeof of.key === "string" ? keyLink(of.key) : ofBase64(of.key_base64 ?? "")), "long"],
-    [
-      "Value",
-      (of) => (of.base64 ? ofBase64(of.base64) : code(preview(data(of.value, of.text, null)))),
-      "long",
-    ],
-  ]);
-  const next = page.next && link(address("table", { name, ...place, after: page.next }), "Next page");
+  const declared = tables.find((of) => of.name === name);
   const ownName = element("input", { type: "hidden", name: "name", value: name });
-
+  const shown = value instanceof Refusal ? [remark(value.message)] : value && whole(value);
   return [
     heading(name),
     declared && section(null, about(declared)),
     form("table", "Find", ownName, field("prefix", "Keys that begin with", place.prefix)),
-    value !== null && section(key, value instanceof Refusal ? remark(value.message) : whole(value)),
-    section(null, rows, next && element("p", {}, next)),
+    shown && section(null, element("h2", {}, code(keyText(keyBytes(key ?? "")))), ...shown),
+    page instanceof Refusal ? notice("bad", page.message) : listed(page, { name, ...place }),
   ];
+}
+
+/**
+ * @param {Schemas["Page"]} page
+ * @param {Record<string, string | null>} place the parameters of the view that lead to this page
+ */
+function listed({ objects, next }, place) {
+  const keyLink = (/** @type {Schemas["Object"]} */ { key: text, key_base64: digits }) => {
+    const key = keyText(digits ? fromBase64(digits) : utf8(text ?? ""));
+    return link(address("table", { ...place, key }), code(key));
+  };
+  const rows = table(objects, next ? "This page is empty." : "There is no such object.", [
+    ["Key", keyLink, "long"],
+    ["Value", (of) => code(preview(of.text ?? textOrHex(fromBase64(of.base64 ?? "")))), "long"],
+  ]);
+  const more = next && element("p", {}, link(address("table", { ...place, after: next }), "Next page"));
+  const hint = remark('A key in quotes has escapes, as in "a\\tb\\xff". A search takes them, too.');
+  return section(null, rows, more, hint);
 }
 
 /** @param {Schemas["Table"]} of */
@@ -100,6 +110,8 @@ function about(of) {
 /** @param {Uint8Array} bytes */
 function whole(bytes) {
   const value = textOrHex(bytes);
-  const rest = value.length > VALUE_MAX_CHARACTERS ? "\n… `halfmoon table get` shows all of it." : "";
-  return element("pre", {}, value.slice(0, VALUE_MAX_CHARACTERS), rest);
+  const isCut = value.length > VALUE_MAX_CHARACTERS || (bytes.length > HEX_MAX_BYTES && value.endsWith(" …"));
+  const rest = isCut && remark("This is only the beginning. `halfmoon table get` shows all of it.");
+  const shown = element("pre", {}, value.slice(0, VALUE_MAX_CHARACTERS));
+  return [bytes.length === 0 ? remark("The value is empty.") : shown, rest];
 }

@@ -74,6 +74,9 @@ impl Handler {
 
     /// Answers a request that comes from `origin`.
     pub(super) async fn answer(&self, mut request: Request, origin: Option<Origin>) -> Response {
+        if let Some(redirect) = super::page::without_slashes(request.uri().path()) {
+            return redirect.into_response();
+        }
         routes::remove_surplus_slashes(request.uri_mut());
         let prefix = super::prefix::of(request.headers());
         let id = super::request_id::of(request.headers());

@@ -5,6 +5,7 @@ use axum::Router;
 use axum::http::header::{
     CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS,
 };
+use axum::response::Redirect;
 use axum::routing::get;
 
 /// The path of the page. Its other files are below it.
@@ -29,18 +30,29 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/call-acts.js", SCRIPT, include_str!("../page/call-acts.js")),
     ("/calls.js", SCRIPT, include_str!("../page/calls.js")),
     ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
+    ("/exact.js", SCRIPT, include_str!("../page/exact.js")),
     ("/folds.js", SCRIPT, include_str!("../page/folds.js")),
     ("/format.js", SCRIPT, include_str!("../page/format.js")),
     ("/functions.js", SCRIPT, include_str!("../page/functions.js")),
+    ("/news.js", SCRIPT, include_str!("../page/news.js")),
     ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
     ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
     ("/queues.js", SCRIPT, include_str!("../page/queues.js")),
+    ("/redraw.js", SCRIPT, include_str!("../page/redraw.js")),
     ("/search.js", SCRIPT, include_str!("../page/search.js")),
     ("/start.js", SCRIPT, include_str!("../page/start.js")),
     ("/states.js", SCRIPT, include_str!("../page/states.js")),
     ("/steps.js", SCRIPT, include_str!("../page/steps.js")),
     ("/tables.js", SCRIPT, include_str!("../page/tables.js")),
 ];
+
+/// Leads from the page's path with slashes at its end to that without. The addresses in the page are
+/// relative, and so is this one, because a proxy may serve the engine below a path.
+pub(super) fn without_slashes(path: &str) -> Option<Redirect> {
+    let slashes = path.strip_prefix(PATH)?;
+    (!slashes.is_empty() && slashes.bytes().all(|byte| byte == b'/'))
+        .then(|| Redirect::temporary(&format!("{}..{PATH}", "../".repeat(slashes.len() - 1))))
+}
 
 /// Adds a route for each file.
 pub(super) fn add_to<S: Clone + Send + Sync + 'static>(router: Router<S>) -> Router<S> {

@@ -1,6 +1,8 @@
 //! Functions that put their input everywhere where the web page shows users' text.
 
-use halfmoon::{App, Ctx, Error, Function, Level, Queue, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, JsonTable, Level, Queue, Result, Table};
+
+const FEES: JsonTable<u64> = JsonTable::new("fees");
 
 /// Keeps a note, and waits until somebody has signed it. Returns the signature.
 fn keep(ctx: &mut Ctx, note: &[u8]) -> Result<Vec<u8>> {
@@ -27,10 +29,32 @@ fn crash(ctx: &mut Ctx, note: &[u8]) -> Result<Vec<u8>> {
     Ok(ctx.try_side_effect(|| Err(Error::retry(traceback)))?.to_vec())
 }
 
+/// Waits until a fee is paid.
+fn bill(ctx: &mut Ctx, key: &[u8]) -> Result<Vec<u8>> {
+    Ok(FEES.promise(ctx, key, None)?.ok_or("no fee")?.to_string().into_bytes())
+}
+
+/// Fails before it has had an effect, with an error of many lines.
+fn stumble(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
+    Err(Error::retry(format!("KeyError: currency{}", "\n  a frame".repeat(60))))
+}
+
+/// Fails after it has had an effect.
+fn falter(ctx: &mut Ctx, note: &[u8]) -> Result<Vec<u8>> {
+    ctx.write("notes", note, note)?;
+    Err(Error::retry("the provider is away"))
+}
+
 fn main() {
     let app = App::new()
         .table("notes")
         .table(Table::new("signatures").watched())
+        .table(Table::from(FEES).watched())
+        .function("echo", |_, note| Ok(note.to_vec()))
+        .function("falter", falter)
+        .function_with(Function::new("stumble", stumble).max_attempts(1))
+        .function_with(Function::new("bill", bill).waits())
+        .function_with(Function::new("aside", refuse).private())
         .function_with(Function::new("keep", keep).waits())
         .function_with(Function::new("file", keep).waits().queue(Queue::new("filing").by("")))
         .function_with(Function::new("witness", witness).waits())

@@ -55,6 +55,8 @@ impl Group {
                 "the_page_shows_text_as_text",
                 "a_person_follows_starts_finds_and_repairs_calls",
                 "the_command_and_the_page_show_who_runs",
+                "page::truth::",
+                "page::addresses::",
             ],
             Self::Archives => &[
                 "_of_the_second_release_",
