@@ -334,15 +334,22 @@ fn wrong_input_keeps_the_forms(browser: &Browser, dev: &Dev) {
 fn the_newest_calls_come_first(browser: &Browser, dev: &Dev) {
     const CALLS: usize = 1300;
     let engine = dev.engines[0];
-    let start_some = async move || {
-        for _ in 0..CALLS / 20 {
-            let reply = post(engine, "/v1/functions/bill/start", &[], "old").await.unwrap();
-            assert_eq!(reply.status, 202);
+    // A busy machine may refuse a start, or lose its answer.
+    let start_some = move |client: usize| async move {
+        for number in 0..CALLS / 20 {
+            let key = format!("{client}-{number}");
+            loop {
+                let headers = [("idempotency-key", key.as_str())];
+                let reply = post(engine, "/v1/functions/bill/start", &headers, "old").await;
+                match reply.unwrap().status.as_u16() {
+                    202 => break,
+                    status => assert!([429, 503].contains(&status), "{status}"),
+                }
+            }
         }
     };
     block_on(async {
-        let tasks: Vec<_> =
-            (0..20).map(|_| tokio::spawn(async move { start_some().await })).collect();
+        let tasks: Vec<_> = (0..20).map(|client| tokio::spawn(start_some(client))).collect();
         for task in tasks {
             task.await.unwrap();
         }
