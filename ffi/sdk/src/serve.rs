@@ -90,6 +90,7 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
 }
 
 /// Refuses an engine of 0.8.0 if it would skip a declaration. Its deployment fails then.
+#[cfg_attr(not(feature = "async"), expect(unreachable_pub, reason = "only `embed` exports it"))]
 pub fn check_engine(app: &App, worker: &WorkerSide) -> Result<(), ServeError> {
     let is_new = app.functions.iter().any(|it| it.keep_keys.is_some() || it.is_latest_only);
     if is_new && !worker.knows_undos() { Err(ServeError::OldEngine) } else { Ok(()) }
