@@ -150,7 +150,7 @@ const IN_LEDGER: &[Stage] = &[
         "src/commands/new*",
         "src/commands/dev*",
     ]),
-    stage(AllTests, "the web page", 180, Tests(Group::Browser)).due_by(&["engine/gateway/page"]),
+    stage(AllTests, "the web page", 90, Tests(Group::Browser)).due_by(&["engine/gateway/page"]),
     stage(AllTests, "archived clusters", 90, Tests(Group::Archives)).due_by(&[
         "tests/cluster/formats*",
         "docs/formats",
