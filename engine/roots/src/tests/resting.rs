@@ -121,6 +121,7 @@ pub(super) fn a_failing_function_makes_no_quick_attempts() {
     assert!(attempts(&mut engine, "g", 1) >= 10);
 
     assert!(has_returned(&engine.invoke("f")));
-    assert!(problems(&mut engine).is_empty());
+    let given_up = ["f", "g"].map(|it| format!("calls of {it} fail, and are given up"));
+    assert_eq!(problems(&mut engine), given_up);
     assert!(attempts(&mut engine, "f", 1) >= 10);
 }
