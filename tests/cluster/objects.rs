@@ -165,7 +165,7 @@ fn a_write_wakes_a_call_and_a_dropped_table_stays_only_while_a_program_declares_
 
     assert!(refusal(&dev, &["table", "drop", "notes"]).contains("add --yes"));
     let dropped = json(&dev, &["table", "drop", "notes", "--yes"]);
-    assert_eq!(dropped, json!({"deleted": 1, "declared_by": "crash"}));
+    assert_eq!(dropped, json!({"deleted": 1, "declared_by": "aside"}));
 
     run(&dev, &["deploy", &example("each_kind"), "--replace", "--prune"]);
     assert_eq!(json(&dev, &["table", "drop", "signatures", "--yes"]), json!({"deleted": 1}));

@@ -33,7 +33,7 @@ static NEXT_KEY: AtomicU64 = AtomicU64::new(0);
 pub(super) enum Connection {
     Redis(Socket),
     Postgres(Socket),
-    Etcd(Client),
+    Etcd(Box<Client>),
     Nats(Socket),
     Restate(Socket),
 }
@@ -85,7 +85,7 @@ impl Connection {
     async fn open_socket(peer: Peer, address: &Address) -> anyhow::Result<Self> {
         // The HTTP client for etcd opens its own socket.
         if let (Peer::Etcd, Address::Tcp(address)) = (peer, address) {
-            return Ok(Self::Etcd(Client::new(*address)));
+            return Ok(Self::Etcd(Box::new(Client::new(*address))));
         }
 
         let mut socket = Socket::connect(address).await?;
