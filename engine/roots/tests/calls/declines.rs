@@ -120,6 +120,7 @@ fn the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again() {
     assert_eq!(engine.counted(|m| &m.roots_finished_total), 0);
 
     engine.deploy(&manifest, None, b"rebuilt");
+    engine.until("its end", |engine| engine.counted(|m| &m.roots_finished_total) > 0);
     assert_eq!(
         engine.end_or_parking(id),
         Ok(halfmoon_roots::command::Ended::Returned("done".into()))
