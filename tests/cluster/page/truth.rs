@@ -370,7 +370,7 @@ fn the_newest_calls_come_first(browser: &Browser, dev: &Dev) {
         browser.click("nav a", "Queues");
         browser.until_shown("h1", "Queues");
         browser.evaluate("location.hash = arguments[0];", &json!([format!("calls?{query}")]));
-        browser.until_shown("td a", "");
+        browser.until_shown("td a", &newest[0]);
         assert_eq!(browser.texts("td:first-child a")[..10], newest[..10], "{query}");
     }
     let started = browser.texts("td[data-heading=Started]").swap_remove(0);
