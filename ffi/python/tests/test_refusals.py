@@ -24,7 +24,8 @@ def writes(ctx: hm.Ctx, count: int) -> None:
 
 @app.function
 def reads(ctx: hm.Ctx, count: int) -> None:
-    ctx.transaction(lambda txn: [txn.read(accounts, str(key)) for key in range(count)])
+    keys = [str(key) for key in range(count - 1)]
+    ctx.transaction(lambda txn: [*txn.read_many(accounts, keys), txn.read(accounts, "last")])
 
 
 @app.function
