@@ -6,6 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
+use halfmoon_api::feeds::{ChangesQuery, Event};
 use halfmoon_api::{Client, Error, ErrorCode, NotSent, Request};
 use halfmoon_cluster::output::{print, show};
 use halfmoon_cluster::{Layout, engine_server};
@@ -155,6 +156,23 @@ pub(crate) fn print_answer<T>(
     } else {
         describe(&send(target, &request)?).iter().for_each(|line| show(line));
     }
+    Ok(())
+}
+
+/// Reads the feed of a table for as long as `take` returns `true`.
+pub(crate) fn read_feed(
+    target: &Target,
+    table: &str,
+    query: ChangesQuery,
+    mut take: impl FnMut(Event) -> anyhow::Result<bool>,
+) -> anyhow::Result<()> {
+    let Session { client, runtime, .. } = Session::open(target)?;
+    // A reader would try for a minute. Any answer shows that the address is right.
+    if let Err(error @ Error::NotSent(_)) = send_on(&runtime, &client, &Request::access()) {
+        return explain(&Request::access(), Err(error)).map(drop);
+    }
+    let mut feed = client.changes(table, query);
+    while take(runtime.block_on(feed.next())?)? {}
     Ok(())
 }
 

@@ -7,7 +7,7 @@ use halfmoon_cluster::options::Common;
 use crate::calls::FunctionBenchmark;
 use crate::report::{self, Report, say};
 use crate::{
-    all, call, compare, contention, early_end, endless, failover, fill, functions, log, ops,
+    all, call, compare, contention, early_end, endless, failover, feeds, fill, functions, log, ops,
     overhead, peers, recovery, scale, steal, stores, switching, transport, travel,
 };
 
@@ -62,6 +62,8 @@ pub enum Bench {
     Travel(FunctionBenchmark<travel::Options>),
     /// How long a call takes if its function crashes partway through, under each protocol.
     Recovery(FunctionBenchmark<recovery::Options>),
+    /// How soon a reader of a feed hears of a commit, what many readers cost, and how fast one catches up.
+    Feeds(FunctionBenchmark<feeds::Options>),
     /// Compare durable appends with Redis, PostgreSQL, etcd and NATS, and function calls with Restate.
     ///
     /// The command starts the systems that are installed on this machine, and says how to install the others.
@@ -97,6 +99,7 @@ impl Bench {
             Self::Switching(benchmark) => &benchmark.running,
             Self::Travel(benchmark) => &benchmark.running,
             Self::Recovery(benchmark) => &benchmark.running,
+            Self::Feeds(benchmark) => &benchmark.running,
             Self::Stores(benchmark) => &benchmark.running,
             Self::Compare(_)
             | Self::Fill(_)
@@ -124,6 +127,7 @@ impl Bench {
             Self::Switching(benchmark) => &benchmark.report,
             Self::Travel(benchmark) => &benchmark.report,
             Self::Recovery(benchmark) => &benchmark.report,
+            Self::Feeds(benchmark) => &benchmark.report,
             Self::Stores(benchmark) => &benchmark.report,
             Self::Compare(_)
             | Self::Fill(_)
@@ -157,6 +161,7 @@ impl Bench {
             Self::Switching(benchmark) => benchmark.run(common),
             Self::Travel(benchmark) => benchmark.run(common),
             Self::Recovery(benchmark) => benchmark.run(common),
+            Self::Feeds(benchmark) => benchmark.run(common),
         }?;
 
         if let Some(reason) = early_end::reason() {

@@ -26,6 +26,7 @@ mod early_end;
 pub mod endless;
 pub mod failover;
 pub mod faults;
+pub mod feeds;
 pub mod fill;
 pub mod floors;
 pub mod functions;
@@ -54,6 +55,9 @@ pub use command::Bench;
 /// The functions that are built into the `halfmoon` command: those of the demo and of the benchmarks.
 #[must_use]
 pub fn app() -> halfmoon::App {
+    if std::env::var_os(feeds::VARIABLE).is_some() {
+        return feeds::app();
+    }
     let mut app = apps::travel::app();
     app = apps::movie::add_to(app);
     app = apps::retwis::add_to(app);

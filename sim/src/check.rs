@@ -2,6 +2,7 @@
 //! nothing. So a run is the same with and without them.
 
 pub(crate) mod external;
+pub(crate) mod feeds;
 pub(crate) mod functions;
 pub(crate) mod lineage;
 pub mod log;

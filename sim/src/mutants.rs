@@ -12,10 +12,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
-use halfmoon_sim::plan::{Clocks, OddSetting, Plan, Scenario, Snapshots, Story};
+use halfmoon_sim::plan::{Clocks, Feature, OddSetting, Plan, Scenario, Snapshots, Story};
 use halfmoon_sim::{run, run_scenario};
 
-use self::bugs::{OF_FUNCTIONS, OF_THE_LOG};
+use self::bugs::{OF_FEEDS, OF_FUNCTIONS, OF_THE_LOG};
 
 /// The number of seeds within which a planted bug has to be found.
 const SEEDS_MAX: u64 = 2000;
@@ -91,7 +91,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
 
 /// The bugs outside of the protocols that the simulator has to find.
 fn rules() -> impl Iterator<Item = &'static str> {
-    OF_THE_LOG.iter().chain(OF_FUNCTIONS).copied()
+    OF_THE_LOG.iter().chain(OF_FUNCTIONS).chain(OF_FEEDS).copied()
 }
 
 /// Plants every bug, each in a process of its own and one on each processor, and prints what has found it.
@@ -187,6 +187,9 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
     let story = IN_STORIES.iter().find(|(of, _)| Some(*of) == rule).map(|(_, story)| *story);
 
     let mut ordered: Vec<u64> = seeds.clone().collect();
+    if rule.is_some_and(|rule| OF_FEEDS.contains(&rule)) {
+        ordered.retain(|seed| Plan::of(*seed).features.contains(&Feature::Feeds));
+    }
     ordered.sort_by_cached_key(|seed| {
         let plan = Plan::of(*seed);
         let delay = match plan.snapshots {

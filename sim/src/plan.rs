@@ -46,6 +46,8 @@ pub enum Feature {
     Repairs,
     /// Engines have little memory, and one namespace asks for more than all of it.
     Greed,
+    /// Tables have feeds, whose readers go from engine to engine.
+    Feeds,
 }
 
 /// The chance, in millionths, that a run with functions uses a feature.
@@ -473,11 +475,20 @@ impl Plan {
     /// Draws the features of a run with functions.
     fn with_features(mut self, seed: u64) -> Self {
         use Feature::{
-            Backlog, Greed, Queues, RareSchedule, Repairs, SecondStore, Secrets, Webhooks,
+            Backlog, Feeds, Greed, Queues, RareSchedule, Repairs, SecondStore, Secrets, Webhooks,
         };
         let mut random = Random::new(seed, Concern::Plan, 800);
-        self.features =
-            vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues, Repairs, Greed];
+        self.features = vec![
+            Webhooks,
+            Secrets,
+            Backlog,
+            RareSchedule,
+            SecondStore,
+            Queues,
+            Repairs,
+            Greed,
+            Feeds,
+        ];
         self.features.retain(|_| random.chance(FEATURE_CHANCE));
 
         // If a result expired, a repeated request would begin a new call, which needs the removed secret.

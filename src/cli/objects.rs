@@ -64,6 +64,35 @@ pub(crate) struct TableScan {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct TableChanges {
+    /// The table: NAME, or NAMESPACE/NAME.
+    pub(crate) table: String,
+
+    /// Only this key.
+    #[arg(long, conflicts_with = "prefix")]
+    pub(crate) key: Option<OsString>,
+
+    /// Only keys that begin with this text.
+    #[arg(long)]
+    pub(crate) prefix: Option<OsString>,
+
+    /// Go on after the event with this cursor [default: begin now].
+    #[arg(long, value_name = "CURSOR")]
+    pub(crate) after: Option<String>,
+
+    /// Without a cursor, first print the objects that exist.
+    #[arg(long)]
+    pub(crate) snapshot: bool,
+
+    /// End after so many commits and parts of a snapshot.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) limit: Option<u64>,
+
+    #[command(flatten)]
+    pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct TableExport {
     /// The table: NAME, or NAMESPACE/NAME.
     pub(crate) table: String,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::Target;
 use super::objects::{
-    TableDrop, TableExport, TableImport, TableKey, TableList, TablePut, TableScan,
+    TableChanges, TableDrop, TableExport, TableImport, TableKey, TableList, TablePut, TableScan,
 };
 
 #[derive(Debug, Subcommand)]
@@ -21,6 +21,8 @@ pub(crate) enum Table {
     Delete(TableKey),
     /// Show some objects, in the order of their keys.
     Scan(TableScan),
+    /// Print the commits of a table that has a feed, as they happen.
+    Changes(TableChanges),
     /// Write all objects as JSON Lines. An export of a transactional table is of one moment.
     Export(TableExport),
     /// Write the objects of a file into a table: an export, other JSON Lines, or CSV.
@@ -55,6 +57,7 @@ impl Table {
             Self::Get(object) | Self::Delete(object) => &mut object.target,
             Self::Put(put) => &mut put.object.target,
             Self::Scan(scan) => &mut scan.target,
+            Self::Changes(changes) => &mut changes.target,
             Self::Export(export) => &mut export.target,
             Self::Import(import) => &mut import.target,
             Self::Drop(drop) => &mut drop.target,

@@ -1,6 +1,7 @@
 //! `halfmoon table`: shows and changes the protocols with which tables are logged, and resolves promises.
 //! Its modules read and write objects.
 
+mod changes;
 mod export;
 mod import;
 mod objects;
@@ -36,6 +37,7 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
         Table::Put(options) => objects::put(options)?,
         Table::Delete(options) => objects::delete(options)?,
         Table::Scan(options) => objects::scan(options)?,
+        Table::Changes(options) => changes::run(options)?,
         Table::Export(options) => export::run(options)?,
         Table::Import(options) => import::run(options)?,
         Table::Drop(options) => objects::drop_table(options)?,
@@ -189,6 +191,7 @@ fn describe(table: &api::Table) -> Vec<String> {
         (false, _) => "its declaration says how it is logged".to_owned(),
     });
 
+    lines.extend(table.feed_s.map(|keep_s| format!("its feed keeps each commit for {keep_s} s")));
     lines.extend(table.store_problem.as_ref().map(|why| format!("it cannot be used: {why}")));
     lines.extend(table.waits_for.as_ref().map(|why| format!("the switch waits: {why}")));
     lines.extend(table.progress.as_ref().map(describe_progress));

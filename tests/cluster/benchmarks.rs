@@ -212,3 +212,12 @@ fn benchmarks_without_a_report_sum_up_what_they_have_at_an_interrupt() {
         assert_eq!(output.status.code(), Some(1), "{arguments}");
     }
 }
+
+#[test]
+fn feeds_are_measured_beside_their_counterparts() {
+    let output = bench(
+        &Scratch::new(),
+        &["feeds", "--readers=20", "--keys=50", "--rounds=1", "--seconds=1"],
+    );
+    assert_eq!(output.matches('×').count(), 3, "{output}");
+}

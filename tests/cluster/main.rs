@@ -17,6 +17,7 @@ mod environment;
 mod events;
 mod everyday;
 mod failover;
+mod feeds;
 mod formats;
 mod full_log;
 mod incompatible;

@@ -31,7 +31,7 @@ fn until_members(data: &Path, what: &str, condition: impl Fn(&MemberSet) -> bool
 }
 
 /// Removes the disk of a storage node, and kills the node. The node cannot start again.
-fn lose_disk(data: &Path, node: u32) {
+pub fn lose_disk(data: &Path, node: u32) {
     let store = FileStore::open(data.join("meta")).unwrap();
     let directory = data.join(format!("storage-{node}"));
     std::fs::rename(&directory, directory.with_extension("lost")).unwrap();
@@ -39,7 +39,7 @@ fn lose_disk(data: &Path, node: u32) {
 }
 
 /// Runs `halfmoon node` with these arguments. Returns its exit code and its output.
-fn node(data: &Path, arguments: &[&str]) -> (Option<i32>, String) {
+pub fn node(data: &Path, arguments: &[&str]) -> (Option<i32>, String) {
     let cluster = ["--data-dir", data.to_str().unwrap()];
     let output = halfmoon(&[&["node"], arguments, &cluster].concat());
     (output.status.code(), text(&output.stdout) + &text(&output.stderr))

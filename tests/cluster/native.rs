@@ -233,6 +233,7 @@ fn install(prefix: &Path) {
     for (folder, name) in [
         ("lib/cmake/Halfmoon", "HalfmoonConfig.cmake"),
         ("lib/cmake/Halfmoon", "HalfmoonConfigVersion.cmake"),
+        ("lib/pkgconfig", "halfmoon.pc"),
         ("lib/pkgconfig", "halfmoon-client.pc"),
     ] {
         let file = fs::read_to_string(in_tree("deploy/package").join(name)).unwrap();

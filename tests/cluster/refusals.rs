@@ -199,6 +199,7 @@ fn check_requests(protected: &Protected, port: &Port) {
             let path = path.replace("ID", "0").replace("/NAME", "/order");
             let ask = |token| answer(protected.server(*address, token), method, &path);
             let is_served = match (is_engine, &**setting) {
+                (true, "http") if path.ends_with("/changes") => true,
                 (true, "http") => matches!(right, Some("invoke" | "resolve" | "cancel") | None),
                 (true, _) => true,
                 (false, _) => ["/metrics", "/healthz", "/readyz"].contains(&&*path),

@@ -145,12 +145,14 @@ const IN_LEDGER: &[Stage] = &[
         .due_by(&["engine/protocol", "transport/wire"]),
     stage(AllTests, "tests of benchmarks", 90, Tests(Group::Benchmarks)).due_by(&["bench"]),
     stage(AllTests, "new projects and C++", 90, Tests(Group::Projects)).due_by(&[
+        "examples/metering",
         "ffi/c",
         "ffi/channel/src/testing*",
         "src/commands/new*",
         "src/commands/dev*",
     ]),
-    stage(AllTests, "the web page", 90, Tests(Group::Browser)).due_by(&["engine/gateway/page"]),
+    stage(AllTests, "the web page", 90, Tests(Group::Browser))
+        .due_by(&["engine/gateway/page", "engine/gateway/src/feeds.rs"]),
     stage(AllTests, "archived clusters", 90, Tests(Group::Archives)).due_by(&[
         "tests/cluster/formats*",
         "docs/formats",

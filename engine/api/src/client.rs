@@ -4,6 +4,7 @@ mod answers;
 mod call;
 mod credentials;
 mod error;
+mod feed;
 mod keys;
 mod release;
 mod request;
@@ -20,6 +21,7 @@ pub use answers::id_of;
 pub use credentials::{Credentials, Token};
 use error::Failure;
 pub use error::{Error, ErrorReply, NotSent, SetupError};
+pub use feed::Feed;
 use halfmoon_wire::broken;
 pub use request::{Outcome, Request, Returned};
 #[cfg(test)]
@@ -40,7 +42,7 @@ pub struct Client {
     preferred: AtomicUsize,
     /// Whether a request of this client has ever succeeded. If so, a page of a proxy is a passing trouble.
     has_succeeded: AtomicBool,
-    /// The namespace of the functions that [`Self::call`] gets without one.
+    /// The namespace of the names that [`Self::call`] and [`Self::changes`] get without one.
     namespace: Option<String>,
     /// Set if calls go to all engines, with the time since which they do.
     spread: Option<(Mutex<Spread>, Instant)>,

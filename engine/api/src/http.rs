@@ -18,7 +18,8 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{
-    AUTHORIZATION, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SERVER, USER_AGENT, VIA,
+    AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, HOST, HeaderValue, MAX_FORWARDS, SERVER,
+    USER_AGENT, VIA,
 };
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
@@ -223,6 +224,12 @@ impl Client {
         }
     }
 
+    /// The server.
+    #[must_use]
+    pub const fn server(&self) -> &Server {
+        &self.server
+    }
+
     /// The address at which the server listens.
     #[must_use]
     pub const fn address(&self) -> SocketAddr {
@@ -304,6 +311,27 @@ impl Client {
             self.close_idle();
         }
         Err(failure)
+    }
+
+    /// Sends a request on a connection of its own. Returns the body if it is a stream of events, and else the
+    /// whole answer.
+    pub(crate) async fn open_stream(
+        &self,
+        call: Call<'_>,
+    ) -> Result<Result<Incoming, Reply>, RequestError> {
+        let (timeout, request) = (call.timeout, self.build(call)?);
+        let mut connection = self.connect(Patience::Long, Watch::Everything).await?;
+        let answer = async {
+            let response =
+                connection.sender.send_request(request).await.map_err(RequestError::Unknown)?;
+            let kind = response.headers().get(CONTENT_TYPE);
+            let is_stream = kind.is_some_and(|it| it.as_bytes().starts_with(b"text/event-stream"));
+            match is_stream && response.status() == StatusCode::OK {
+                true => Ok(Ok(response.into_body())),
+                false => receive(response).await.map(Err),
+            }
+        };
+        tokio::time::timeout(timeout, answer).await.map_err(|_| RequestError::Timeout(timeout))?
     }
 
     /// A connection for a request, and whether it was idle.

@@ -24,6 +24,7 @@
 pub mod access;
 #[cfg(feature = "client")]
 mod client;
+pub mod feeds;
 pub mod functions;
 pub mod header;
 pub mod history;
@@ -51,7 +52,8 @@ mod words;
 pub use client::id_of;
 #[cfg(feature = "client")]
 pub use client::{
-    Client, Credentials, Error, ErrorReply, NotSent, Outcome, Request, Returned, SetupError, Token,
+    Client, Credentials, Error, ErrorReply, Feed, NotSent, Outcome, Request, Returned, SetupError,
+    Token,
 };
 pub use problem::{ErrorAnswer, ErrorCode, Problem};
 

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
@@ -29,23 +28,23 @@ pub struct Object {
 #[derive(Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "Object"))]
 #[serde(default, deny_unknown_fields)]
-struct FlatObject<'a> {
+pub(crate) struct FlatObject<'a> {
     /// The key, if it is text.
     #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<Cow<'a, str>>,
+    pub(crate) key: Option<Cow<'a, str>>,
     /// Any other key, in base64.
     #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
+    pub(crate) key_base64: Option<String>,
     /// The value, if it is JSON. Its bytes are exactly those that stand here.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     #[cfg_attr(test, schemars(with = "Option<serde_json::Value>"))]
-    value: Option<Cow<'a, RawValue>>,
+    pub(crate) value: Option<Cow<'a, RawValue>>,
     /// The value, if it is other text. An engine writes the value `null` here, too.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
-    text: Option<Cow<'a, str>>,
+    pub(crate) text: Option<Cow<'a, str>>,
     /// Any other value, in base64.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
-    base64: Option<String>,
+    pub(crate) base64: Option<String>,
 }
 
 /// Reads a key that is there. `null` does not count as a missing key, which would delete the object.
@@ -62,60 +61,75 @@ fn as_json(text: &str) -> Option<&RawValue> {
     (json.get().len() == text.len() && !text.contains(char::is_control)).then_some(json)
 }
 
+fn as_text(value: &[u8]) -> Option<&str> {
+    let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\t' | '\n' | '\r');
+    str::from_utf8(value).ok().filter(|text| !text.contains(is_binary))
+}
+
 impl Object {
     /// The value, if it is UTF-8 without other control characters than tabs and ends of lines.
     #[must_use]
     pub fn text(&self) -> Option<&str> {
-        let is_binary = |letter: char| letter.is_control() && !matches!(letter, '\t' | '\n' | '\r');
-        str::from_utf8(self.value.as_ref()?).ok().filter(|text| !text.contains(is_binary))
+        as_text(self.value.as_ref()?)
     }
 }
 
 impl Serialize for Object {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut flat = FlatObject::default();
-        match str::from_utf8(&self.key) {
-            Ok(key) if !key.contains(char::is_control) => flat.key = Some(key.into()),
-            Ok(_) | Err(_) => flat.key_base64 = Some(BASE64_STANDARD.encode(&self.key)),
-        }
-
-        let text = self.text();
-        if let Some(json) = text.and_then(as_json) {
-            flat.value = Some(Cow::Borrowed(json));
-        } else if let Some(text) = text {
-            flat.text = Some(text.into());
-        } else {
-            flat.base64 = self.value.as_ref().map(|value| BASE64_STANDARD.encode(value));
-        }
-        flat.serialize(to)
+        FlatObject::of(&self.key, self.value.as_deref(), false).serialize(to)
     }
 }
 
 impl<'de> Deserialize<'de> for Object {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let FlatObject { key, key_base64, value, text, base64 } = FlatObject::deserialize(from)?;
+        FlatObject::deserialize(from)?.parse()
+    }
+}
+
+impl<'a> FlatObject<'a> {
+    /// With `is_exact`, a value in JSON is a text, too.
+    pub(crate) fn of(key: &'a [u8], value: Option<&'a [u8]>, is_exact: bool) -> Self {
+        let mut flat = Self::default();
+        match str::from_utf8(key) {
+            Ok(key) if !key.contains(char::is_control) => flat.key = Some(key.into()),
+            Ok(_) | Err(_) => flat.key_base64 = Some(BASE64_STANDARD.encode(key)),
+        }
+
+        let text = value.and_then(as_text);
+        if let Some(json) = text.filter(|_| !is_exact).and_then(as_json) {
+            flat.value = Some(Cow::Borrowed(json));
+        } else if let Some(text) = text {
+            flat.text = Some(text.into());
+        } else {
+            flat.base64 = value.map(|value| BASE64_STANDARD.encode(value));
+        }
+        flat
+    }
+
+    pub(crate) fn parse<E: serde::de::Error>(self) -> Result<Object, E> {
+        let Self { key, key_base64, value, text, base64 } = self;
         let decode = |name: &str, digits: String| {
             let decoded = BASE64_STANDARD.decode(digits);
-            decoded.map_err(|error| D::Error::custom(format!("`{name}` is not base64: {error}")))
+            decoded.map_err(|error| E::custom(format!("`{name}` is not base64: {error}")))
         };
 
         let key = match (key, key_base64) {
             (Some(key), None) => key.into_owned().into_bytes(),
             (None, Some(digits)) => decode("key_base64", digits)?,
-            _ => return Err(D::Error::custom("an object needs either `key` or `key_base64`")),
+            _ => return Err(E::custom("an object needs either `key` or `key_base64`")),
         };
         let value = match (value, text, base64) {
             (None, None, None) => None,
-            (Some(json), None, None) => Some(json.get().as_bytes().to_vec()),
+            (Some(json), None, None) => {
+                Some(Box::<str>::from(json.into_owned()).into_boxed_bytes().into())
+            }
             (None, Some(text), None) => Some(text.into_owned().into_bytes()),
             (None, None, Some(digits)) => Some(decode("base64", digits)?),
             _ => {
-                return Err(D::Error::custom(
-                    "an object has only one of `value`, `text` and `base64`",
-                ));
+                return Err(E::custom("an object has only one of `value`, `text` and `base64`"));
             }
         };
-        Ok(Self { key, value })
+        Ok(Object { key, value })
     }
 }
 

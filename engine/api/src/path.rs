@@ -69,6 +69,8 @@ pub const TABLE: &str = "/v1/tables/{name}";
 pub const TABLE_GET: &str = "/v1/tables/{name}/get";
 /// `GET`: reads a page of objects.
 pub const TABLE_SCAN: &str = "/v1/tables/{name}/scan";
+/// `GET`: reads the feed of a table, as server-sent events.
+pub const TABLE_CHANGES: &str = "/v1/tables/{name}/changes";
 /// `GET`: counts the objects of a table, and their bytes.
 pub const TABLE_SIZE: &str = "/v1/tables/{name}/size";
 /// `POST`: writes or deletes objects.

@@ -43,7 +43,7 @@ words! {
         DeployRefused = "deploy_refused",
         /// The engine has no key for secrets, or the cluster cannot take another secret.
         SecretRefused = "secret_refused",
-        /// The table cannot have this protocol, or is not watched.
+        /// The table cannot have this protocol, is not watched, or has no feed.
         TableRefused = "table_refused",
         /// The promise has another value, and keeps it.
         ResolvedOtherwise = "resolved_otherwise",
@@ -51,6 +51,8 @@ words! {
         InputGone = "input_gone",
         /// The moment of the first page of a scan is not kept any more.
         SnapshotGone = "snapshot_gone",
+        /// The feed does not have all commits after the cursor.
+        CursorGone = "cursor_gone",
         /// The body is over its limit.
         TooLarge = "too_large",
         /// The body has a `Content-Encoding`.
@@ -97,7 +99,7 @@ impl ErrorCode {
             | Self::SecretRefused
             | Self::ResolvedOtherwise
             | Self::TableRefused => 409,
-            Self::InputGone | Self::SnapshotGone => 410,
+            Self::InputGone | Self::SnapshotGone | Self::CursorGone => 410,
             Self::TooLarge => 413,
             Self::UnsupportedEncoding => 415,
             Self::FunctionFailed | Self::InDoubt | Self::KeyReused => 422,

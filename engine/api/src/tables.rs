@@ -146,6 +146,9 @@ pub struct Table {
     /// Why the engine that answers cannot use the table's store now.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub store_problem: Option<String>,
+    /// How long the table's feed keeps commits, in seconds, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub feed_s: Option<u64>,
     /// The latest switches, the oldest first.
     pub switches: Vec<Switch>,
 }

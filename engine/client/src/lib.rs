@@ -41,6 +41,6 @@ pub use driver::{Driver, Metrics, Options, Pace};
 pub use executor::{Aborted, Elapsed, Executor, JoinHandle, Sleep, TASKS_MAX, TooManyTasks};
 pub use halfmoon_index::{Limits, LogStats};
 pub use log::{AppendRequest, Appended, Log, LogError, PendingAppend, Record, TagPlaces};
-pub use state::{CellsPage, KeyPage, ListedKeys, RangePage, State, StateError};
+pub use state::{CellsPage, KeyPage, ListedKeys, PiecePage, RangePage, State, StateError};
 pub use value::{Base, BaseAnswer, Cell, LentMemory, NewValue, Value};
 pub use watch::{Blockage, Findings, Stall};

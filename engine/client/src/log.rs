@@ -4,14 +4,15 @@ mod reading;
 
 use std::fmt;
 use std::future::Future;
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, LocalId, Message, NodeId, RecordRef, Refusal, SeqNum, Shortage, StoreTroubles, Tag,
-    broken, limits::RECORD_MAX_BYTES,
+    Epoch, LocalId, Message, NodeId, RecordRef, Records, Refusal, SeqNum, Shortage, StoreTroubles,
+    Tag, broken, limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
 
@@ -435,12 +436,45 @@ impl Log {
             self.wait_applied(seq).await?;
             match self.cached(seq) {
                 Some(record) => Ok(record),
-                None => self.fetch(seq).await,
+                None => {
+                    self.fetch(seq, READ_ONE_BYTES, |records| Record::first_of(records, seq)).await
+                }
             }
         };
 
         let executor = &self.0.executor;
         executor.timeout_at(deadline_ns, fetch).await.unwrap_or(Err(LogError::Unavailable))
+    }
+
+    /// Shows the first records of a range to `visit`, in order, until they have `max_bytes`. They come from
+    /// memory or from a storage node. Returns the position of the last one. The range is applied, and not
+    /// empty.
+    ///
+    /// # Errors
+    /// Like [`Self::record`]. No record was shown then.
+    pub async fn visit(
+        &self,
+        range: RangeInclusive<SeqNum>,
+        max_bytes: usize,
+        deadline_ns: u64,
+        mut visit: impl FnMut(RecordRef<'_>),
+    ) -> Result<SeqNum, LogError> {
+        let (mut next, mut bytes) = (*range.start(), 0);
+        let mut show = |record: RecordRef<'_>| {
+            (record.seq() == next && range.contains(&next) && bytes < max_bytes).then(|| {
+                (next, bytes) = (next.next(), bytes + record.bytes().len());
+                visit(record);
+                record.seq()
+            })
+        };
+        let seqs = (range.start().0..).map(SeqNum);
+        if let Some(last) = seqs.map_while(|seq| self.with_cached(seq, &mut show)?).last() {
+            return Ok(last);
+        }
+
+        let take = |all: Vec<u8>| Records::new(&all).map_while(|it| show(it.ok()?)).last();
+        let fetch = self.fetch(*range.start(), max_bytes.try_into().unwrap_or(u32::MAX), take);
+        self.0.executor.timeout_at(deadline_ns, fetch).await.unwrap_or(Err(LogError::Unavailable))
     }
 
     /// The time at position `seq`, in ns since 1970, for an execution that began at `since`. This is the
@@ -593,19 +627,25 @@ impl Log {
         self.with_cached(seq, |record| Record(record.bytes().to_vec()))
     }
 
-    /// Reads an applied record from the storage nodes, one after another.
-    async fn fetch(&self, seq: SeqNum) -> Result<Record, LogError> {
+    /// Reads from an applied record on, from the storage nodes, one after another. `take` gets the records of
+    /// each answer, until it returns something.
+    async fn fetch<T>(
+        &self,
+        seq: SeqNum,
+        max_bytes: u32,
+        mut take: impl FnMut(Vec<u8>) -> Option<T>,
+    ) -> Result<T, LogError> {
         bump(&self.0.counts.remote_records);
         let mut backoff = Backoff::new();
-        let mut read = LogRead::new(&self.0, seq, READ_ONE_BYTES);
+        let mut read = LogRead::new(&self.0, seq, max_bytes);
         loop {
             let mut is_trimmed = false;
             read.begin_round();
             while let Some((_, part)) = read.next_answer().await {
                 match part {
                     LogPart::Records(_, records) => {
-                        if let Some(record) = Record::first_of(records, seq) {
-                            return Ok(record);
+                        if let Some(taken) = take(records) {
+                            return Ok(taken);
                         }
                     }
                     // Another node may have kept the record for longer.

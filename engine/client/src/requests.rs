@@ -45,10 +45,11 @@ pub(crate) enum Reply {
         total: u64,
         bytes: Vec<u8>,
     },
-    /// A page of keys, each with whether its item has a value.
+    /// A page of keys, each with its value. The node had folded the log up to `folded`.
     Keys {
-        items: Vec<(Vec<u8>, bool)>,
+        items: Vec<(Vec<u8>, Vec<u8>)>,
         is_last: bool,
+        folded: SeqNum,
     },
     /// The node does not have the binary.
     NoBinary,

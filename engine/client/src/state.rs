@@ -24,6 +24,7 @@ use std::pin::pin;
 use std::rc::Rc;
 
 use futures_util::future::try_join;
+use halfmoon_wire::feed::Piece;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::limits::{BINARY_PIECE_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_wire::{
@@ -79,6 +80,17 @@ pub struct CellsPage {
     pub keys: BTreeMap<Vec<u8>, bool>,
     /// The part ends before this key.
     pub end: Vec<u8>,
+}
+
+/// Pieces of a feed that follow each other.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PiecePage {
+    /// The pieces.
+    pub pieces: Vec<Piece>,
+    /// Whether the node has no later ones.
+    pub is_last: bool,
+    /// The node had folded the log up to here. Of later commits, it may have had any pieces, or none.
+    pub folded: SeqNum,
 }
 
 /// The reason why the state store did not do what was asked.
@@ -280,7 +292,7 @@ impl State {
         let bases = listed == ListedKeys::Bases;
         let request = StateRequest::List { after: object(table, after)?, bases };
         let pick = |reply| {
-            let Reply::Keys { items, is_last } = reply else { return None };
+            let Reply::Keys { items, is_last, .. } = reply else { return None };
             Some(KeyPage { keys: items.into_iter().map(|(key, _)| key).collect(), is_last })
         };
         self.read_until(deadline_ns, self.list_by_quorum(request, pick)).await.map(merged)
@@ -302,6 +314,30 @@ impl State {
         let request = StateRequest::ListRange { from, end, min_folded };
         self.read_until(deadline_ns, self.one_answer(request, None, |reply| range_page(reply, end)))
             .await
+    }
+
+    /// Reads at most `count` pieces of a table's feed, from the one with this position and number on. The
+    /// answer comes from a node that has folded the log at least up to `min_folded`.
+    ///
+    /// # Errors
+    /// See [`StateError`]; never `Unknown`.
+    pub async fn pieces(
+        &self,
+        table: &str,
+        from: (SeqNum, u8),
+        count: u32,
+        min_folded: SeqNum,
+        deadline_ns: u64,
+    ) -> Result<PiecePage, StateError> {
+        let table = object(table, &[])?.table;
+        let pick = |reply| {
+            let Reply::Keys { items, is_last, folded } = reply else { return None };
+            let pieces = items.iter().map(|(key, value)| Piece::decode(key, value).ok());
+            let page = PiecePage { pieces: pieces.collect::<Option<_>>()?, is_last, folded };
+            (folded >= min_folded).then_some(page)
+        };
+        let request = StateRequest::ListPieces { table, from, count, min_folded };
+        self.read_until(deadline_ns, self.one_answer(request, None, pick)).await
     }
 
     /// Lists the first objects in a range of keys that have a value in their cell. The list shows every write
@@ -364,7 +400,7 @@ impl State {
     ) -> Result<(Vec<InstanceId>, bool), StateError> {
         let read =
             self.one_answer(StateRequest::ListResults { after, min_folded }, None, |reply| {
-                let Reply::Keys { items, is_last } = reply else { return None };
+                let Reply::Keys { items, is_last, .. } = reply else { return None };
                 let id = |key: Vec<u8>| Some(InstanceId(u128::from_be_bytes(key.try_into().ok()?)));
                 Some((items.into_iter().map(|(key, _)| id(key)).collect::<Option<_>>()?, is_last))
             });
@@ -738,10 +774,10 @@ fn pick_cell(reply: Reply) -> Option<Option<ReadCell>> {
 
 /// The objects that exist according to a node's list of a range. `end` is the end of the range.
 fn range_page(reply: Reply, end: &[u8]) -> Option<RangePage> {
-    let Reply::Keys { items, is_last } = reply else { return None };
+    let Reply::Keys { items, is_last, .. } = reply else { return None };
     let last = items.last().filter(|_| !is_last);
     let end = last.map_or_else(|| end.to_vec(), |(key, _)| [key, &[0][..]].concat());
-    let keys = items.into_iter().filter_map(|(key, exists)| exists.then_some(key));
+    let keys = items.into_iter().filter_map(|(key, value)| (!value.is_empty()).then_some(key));
     Some(RangePage { keys: keys.collect(), end })
 }
 

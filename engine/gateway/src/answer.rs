@@ -47,6 +47,10 @@ impl Problem {
         &self.error.code
     }
 
+    pub(super) const fn is_repeatable(&self) -> bool {
+        self.is_repeatable
+    }
+
     pub(super) fn hint(mut self, hint: impl ToString) -> Self {
         self.error.hint = Some(hint.to_string());
         self
@@ -88,6 +92,9 @@ impl Problem {
                 Self::new(ErrorCode::UnknownTable, why).hint("GET /v1/tables lists them")
             }
             NotDone::SnapshotGone => Self::new(ErrorCode::SnapshotGone, why).hint("begin again"),
+            NotDone::CursorGone(_) => {
+                Self::new(ErrorCode::CursorGone, why).hint("begin again with a snapshot")
+            }
             NotDone::Refused(_) => Self::new(refused, why),
             NotDone::Busy(_) => Self::new(ErrorCode::Overloaded, why).repeatable(),
             NotDone::Unavailable(_) => Self::unavailable(why),

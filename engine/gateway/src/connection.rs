@@ -9,7 +9,7 @@
 //! | is idle | [`Limits::idle`], or until its place is needed | the connection is closed |
 //! | sends a request's head | [`Limits::head`] | the connection is closed |
 //! | waits for an answer | the request's own deadline | the request is answered |
-//! | receives an answer | [`Limits::stall`] without taking a byte | the connection is closed |
+//! | receives an answer or a feed | [`Limits::stall`] without taking a byte | the connection is closed |
 //! | sends data that is discarded | [`DISCARD_TIMEOUT`], [`DISCARD_MAX_BYTES`] | the connection is closed |
 //!
 //! # Clients that have gone
@@ -351,10 +351,11 @@ async fn answer_request(
     let mut response = handler.answer(request, origin).await;
 
     let mut state = activity.state();
-    if state.has_unread_body {
+    let is_feed = response.body().size_hint().upper().is_none();
+    if state.has_unread_body || is_feed {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    state.begin(Phase::Answering);
+    state.begin(if is_feed { Phase::Feeding } else { Phase::Answering });
     Ok(response)
 }
 

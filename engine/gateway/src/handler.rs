@@ -23,6 +23,7 @@ use tokio::sync::watch;
 use super::access::{Guard, Origin};
 use super::answer::Problem;
 use super::ending::{self, EngineState};
+use super::feeds::Readers;
 use super::invoke::{self, CallRequest};
 use super::parameters::Takes;
 use super::room::Room;
@@ -58,7 +59,8 @@ impl Handler {
         (route_set, address): (RouteSet, IpAddr),
         engine_state: watch::Receiver<EngineState>,
     ) -> Self {
-        let router = routes::router(context.clone(), room.clone(), route_set, address);
+        let shared = (room.clone(), Readers::new(context, engine_state.clone()));
+        let router = routes::router(context.clone(), shared, route_set, address);
         // All paths of calls take the same.
         let takes = Takes::of(&Method::POST, path::INVOKE);
         let guard = Guard::new(context, address, routes::RIGHT_TO_CALL, takes, false);

@@ -17,6 +17,7 @@ mod connection;
 mod deploy;
 mod discretion;
 mod ending;
+mod feeds;
 mod functions;
 mod handler;
 mod headers;

@@ -37,7 +37,7 @@ const DROP_FOR: Duration = Duration::from_secs(5);
 /// The most objects of a page, unless the request says how many.
 const PAGE_DEFAULT: u32 = 100;
 
-type InQuery<T> = Result<Query<T>, QueryRejection>;
+pub(super) type InQuery<T> = Result<Query<T>, QueryRejection>;
 
 pub(super) async fn get(
     State(context): State<Arc<Context>>,
@@ -185,23 +185,23 @@ pub(super) async fn drop_table(
 
 /// The full name of a table that the caller may use. The cluster's own tables have names that no user can
 /// declare, and are refused.
-fn users_table(caller: &Caller, table: &str) -> Result<String, Problem> {
+pub(super) fn users_table(caller: &Caller, table: &str) -> Result<String, Problem> {
     let full = tables::full_name(caller, table)?;
     full.splitn(2, '/').try_for_each(names::check).map_err(Problem::bad_request)?;
     Ok(full)
 }
 
-fn parsed<T>(query: InQuery<T>) -> Result<T, Problem> {
+pub(super) fn parsed<T>(query: InQuery<T>) -> Result<T, Problem> {
     query.map(|Query(query)| query).map_err(|error| Problem::bad_request(error.body_text()))
 }
 
 /// The bytes of a parameter in base64. A plus that is not encoded arrives as a space.
-fn decode(name: &str, digits: &str) -> Result<Vec<u8>, Problem> {
+pub(super) fn decode(name: &str, digits: &str) -> Result<Vec<u8>, Problem> {
     let bytes = BASE64_STANDARD.decode(digits.replace(' ', "+"));
     bytes.map_err(|error| Problem::bad_request(format!("{name} is not base64: {error}")))
 }
 
-fn check_len(what: &str, bytes: &[u8], max: usize) -> Result<(), String> {
+pub(super) fn check_len(what: &str, bytes: &[u8], max: usize) -> Result<(), String> {
     if bytes.len() > max {
         return Err(format!("{what} has {} bytes; at most {max} are allowed", bytes.len()));
     }

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::CONTENT_LENGTH;
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use halfmoon_api::ErrorCode;
 use halfmoon_host::budget::{Account, Budget, Charge, LONG_BYTES};
 use halfmoon_host::metrics::{Metrics, count};
@@ -26,6 +27,8 @@ pub(super) struct Room {
     /// The connections on which clients may wait for calls. All others are soon free again. A stream of
     /// HTTP/2 counts as a connection here.
     connections: Arc<Budget>,
+    /// The readers of feeds. They have connections, too.
+    readers: Arc<Budget>,
     metrics: Arc<Metrics>,
 }
 
@@ -47,10 +50,29 @@ pub(super) struct ReceivedBody {
 }
 
 impl Room {
-    /// The room at an address with so many connections. Calls leave a quarter of them to other requests.
+    /// The room at an address with so many connections. Calls leave a quarter of them to other requests. The
+    /// readers of feeds take half at most.
     pub(super) fn new(context: &Context, connections: usize) -> Self {
         let (memory, metrics) = (Arc::clone(&context.memory), Arc::clone(&context.metrics));
-        Self { memory, connections: Budget::new(connections - connections / 4), metrics }
+        let readers = Budget::new(connections.div_ceil(2));
+        Self { memory, connections: Budget::new(connections - connections / 4), readers, metrics }
+    }
+
+    /// Lets one more client read the feed of a table, until the result is dropped.
+    pub(super) fn add_reader(&self, table: &str) -> Result<[Charge; 2], Problem> {
+        let share = self.of_table(table);
+        if !self.readers.has_share(share.account, 0) {
+            let (all, own) = (self.readers.taken(), self.readers.of(share.account));
+            return Err(share
+                .refuse(format!("{all} clients read feeds here, {own} of them that of {table}")));
+        }
+        let of_feeds = Share { room: self, account: Account::FEEDS, whose: "feeds" };
+        Ok([of_feeds.wait()?, self.readers.charge(share.account, 1)])
+    }
+
+    /// The room of the readers of a table's feed.
+    pub(super) fn of_table<'a>(&'a self, table: &'a str) -> Share<'a> {
+        Share { room: self, account: Account::of_table(table), whose: table }
     }
 
     pub(super) fn of<'a>(&'a self, function: &'a FunctionName) -> Share<'a> {
@@ -135,6 +157,25 @@ impl Share<'_> {
             Ok(()) => self.count(response).await,
             Err(full) => full.into_response(),
         }
+    }
+
+    /// Whether the account may take more memory.
+    pub(super) fn has_memory(self) -> bool {
+        self.room.memory.has_room(self.account, 0, 0)
+    }
+
+    /// Counts so many bytes in place of those that a charge has, unless there is no room.
+    pub(super) fn keep(self, charge: &mut Charge, bytes: usize) -> Result<(), Problem> {
+        self.check_memory(charge.amount(), bytes)?;
+        charge.set(&self.room.memory, || self.account, bytes);
+        Ok(())
+    }
+
+    /// Counts a part of an answer until its client has taken it, unless there is no room.
+    pub(super) fn keep_until_sent(self, bytes: Bytes) -> Result<Bytes, Problem> {
+        self.check_memory(0, bytes.len())?;
+        let memory = &self.room.memory;
+        Ok(if memory.counts(bytes.len()) { memory.count(self.account, bytes) } else { bytes })
     }
 
     fn check_memory(self, has: usize, wanted: usize) -> Result<(), Problem> {

@@ -26,7 +26,7 @@ use super::parameters::Takes;
 use super::room::Room;
 use super::tokens::Right;
 use super::{
-    Context, deploy, functions, health, invocations, invoke, nodes, objects, page, queues,
+    Context, deploy, feeds, functions, health, invocations, invoke, nodes, objects, page, queues,
     releases, secrets, tables, webhooks,
 };
 
@@ -64,7 +64,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 46] = [
+pub(super) const ROUTES: [Route; 47] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::INVOKE_WITH_KEY, RIGHT_TO_CALL, || post(invoke::invoke)),
@@ -101,6 +101,7 @@ pub(super) const ROUTES: [Route; 46] = [
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
     route(GET, path::TABLE_GET, ReadOr(Right::Deploy), || get(objects::get)),
     route(GET, path::TABLE_SCAN, ReadOr(Right::Deploy), || get(objects::scan)),
+    route(GET, path::TABLE_CHANGES, ReadOr(feeds::OTHER_RIGHT), || get(feeds::changes)),
     route(GET, path::TABLE_SIZE, ReadOr(Right::Deploy), || get(objects::size)),
     route(POST, path::TABLE_WRITE, InNamespace(Right::Deploy), || post(objects::write)),
     route(POST, path::TABLE_DROP, InNamespace(Right::Deploy), || post(objects::drop_table)),
@@ -122,11 +123,16 @@ pub(super) enum RouteSet {
 }
 
 /// The router of an address.
-pub(super) fn router(context: Context, room: Room, route_set: RouteSet, address: IpAddr) -> Router {
+pub(super) fn router(
+    context: Context,
+    (room, readers): (Room, feeds::Readers),
+    route_set: RouteSet,
+    address: IpAddr,
+) -> Router {
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, mut handler } in ROUTES {
-        // A front end cancels where it calls. Without tokens, everybody could.
-        let is_for_front_end = [path::CANCEL, path::DISMISS].contains(&path);
+        // A front end cancels, and reads feeds, where it calls. Without tokens, everybody could.
+        let is_for_front_end = [path::CANCEL, path::DISMISS, path::TABLE_CHANGES].contains(&path);
         let is_call_address = route_set == RouteSet::Calls;
         if is_call_address && is_for_front_end && context.tokens.is_some() {
             if path == path::CANCEL {
@@ -151,6 +157,7 @@ pub(super) fn router(context: Context, room: Room, route_set: RouteSet, address:
 
     router
         .layer(Extension(room))
+        .layer(Extension(readers))
         .fallback(no_such_path)
         .method_not_allowed_fallback(wrong_method)
         .with_state(Arc::new(context))
@@ -232,18 +239,20 @@ async fn openapi() -> Response {
 /// An engine is not ready if its main thread has had no turn for this long.
 const STILL_AFTER: std::time::Duration = std::time::Duration::from_secs(3);
 
-async fn readiness(State(context): State<Arc<Context>>) -> Response {
+async fn readiness(State(context): State<Arc<Context>>) -> Result<Response, Problem> {
+    check_ready(&context)?;
+    Ok(answer::document(StatusCode::OK, &Health { status: "ready".to_owned() }))
+}
+
+pub(super) fn check_ready(context: &Context) -> Result<(), Problem> {
     if context.commands.silent_for(std::time::Instant::now()) >= STILL_AFTER {
-        return Problem::unavailable("the engine's main thread stands still").into_response();
+        return Err(Problem::unavailable("the engine's main thread stands still"));
     }
-    if context.commands.is_ready() {
-        return answer::document(StatusCode::OK, &Health { status: "ready".to_owned() });
+    if !context.commands.is_ready() {
+        let why = "the engine has not seen the end of the log yet, cannot work, or is stopping";
+        return Err(Problem::unavailable(why).hint("`halfmoon status` says why"));
     }
-    Problem::unavailable(
-        "the engine has not seen the end of the log yet, cannot work, or is stopping",
-    )
-    .hint("`halfmoon status` says why")
-    .into_response()
+    Ok(())
 }
 
 async fn no_such_path() -> Problem {

@@ -3,6 +3,7 @@
 mod access;
 mod calls;
 mod connections;
+mod feeds;
 mod http2;
 mod invocations;
 mod parameters;

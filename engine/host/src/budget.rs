@@ -64,14 +64,26 @@ impl Account {
     pub const OPERATOR: Self = Self::special(0);
     /// Questions for the results of calls, and for the objects of tables.
     pub const READERS: Self = Self::special(1);
+    /// The connections of all readers of feeds.
+    pub const FEEDS: Self = Self::special(2);
     /// What the engine stores for no root that is awake, such as the input of one that it wakes.
-    pub const CHORES: Self = Self::special(2);
+    pub const CHORES: Self = Self::special(3);
 
     /// The account of a function.
     #[must_use]
     pub fn of(function: &FunctionName) -> Self {
+        Self::named(function, function.namespace())
+    }
+
+    /// The account of the readers of a feed, by the full name of its table.
+    #[must_use]
+    pub fn of_table(table: &str) -> Self {
+        Self::named(table, table.split('/').next().unwrap_or_default())
+    }
+
+    fn named(name: &str, namespace: &str) -> Self {
         let index = |name: &str| digest(Some(name.as_bytes())) as usize % ACCOUNTS;
-        Self { function: index(function), namespace: index(function.namespace()) }
+        Self { function: index(name), namespace: index(namespace) }
     }
 
     const fn special(number: usize) -> Self {

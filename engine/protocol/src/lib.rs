@@ -81,6 +81,7 @@ pub mod detached;
 mod error;
 pub mod external;
 pub mod failure;
+pub mod feed;
 mod fence;
 pub mod finish;
 pub mod following;

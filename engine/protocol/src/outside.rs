@@ -16,19 +16,38 @@
 
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, WriteRank};
 
+use crate::budget::{WRITES_MAX_BYTES, write_bytes};
 use crate::change::{self, Writes};
 use crate::halfmoon_read::last_written;
+use crate::ops::Value;
 use crate::payload::Body;
 use crate::reservations::{Access, Reservation as _};
 use crate::step_log::store_all;
 use crate::{
-    Object, Ops, Protocol, ProtocolResult, Stop, TableSpec, external, narrow, switching, watch,
+    INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, TableSpec, external, narrow,
+    switching, watch,
 };
 
 /// The most objects of a table that [`begin_writes`] takes at once.
-#[must_use]
-pub const fn writes_max(table: &TableSpec) -> usize {
+const fn writes_max(table: &TableSpec) -> usize {
     if table.watched { narrow::WRITES_MAX / 2 } else { narrow::WRITES_MAX }
+}
+
+/// Divides writes into the parts that [`begin_writes`] takes. For a feed, their values have to fit into the
+/// record.
+pub fn parts<'a, V: Value>(
+    table: &TableSpec,
+    mut writes: &'a [(Object, Option<V>)],
+) -> impl Iterator<Item = &'a [(Object, Option<V>)]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = writes.iter().take(writes_max(table)).take_while(|(object, value)| {
+            let len = value.as_ref().map(Value::len_bytes).filter(|len| *len <= INLINE_MAX_BYTES);
+            bytes += write_bytes(object, len.unwrap_or(0));
+            !table.has_feed || bytes <= WRITES_MAX_BYTES
+        });
+        writes.split_off(..fitting.count()).filter(|part| !part.is_empty())
+    })
 }
 
 /// Reads an object. If the log alone has it, this is its value at the position `at`.

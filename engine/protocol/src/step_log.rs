@@ -488,8 +488,12 @@ pub(crate) fn collision<V, E>(wanted: InstanceId, found: InstanceId, seq: SeqNum
 
 /// The tags of a record with these writes.
 pub(crate) fn tags_of(writes: &[(Object, Option<Stored>)]) -> impl Iterator<Item = Tag> {
-    let is_of_waits = writes.iter().any(|(object, _)| object.table == wait::TABLE);
-    writes.iter().map(|(object, _)| object.tag()).chain(is_of_waits.then(tag::waits))
+    let has_table = |table| writes.iter().any(|(object, _)| object.table == table);
+    let of_tables = [
+        has_table(wait::TABLE).then(tag::waits),
+        has_table(halfmoon_wire::feed::TABLE).then(tag::feeds),
+    ];
+    writes.iter().map(|(object, _)| object.tag()).chain(of_tables.into_iter().flatten())
 }
 
 /// Adds the tags that depend on a step's body, and removes duplicates from `tags`.

@@ -53,6 +53,8 @@ pub struct TableSpec {
     pub checks_writes: bool,
     /// Whether functions can wait on the table's objects. Such a table is transactional.
     pub watched: bool,
+    /// Whether the table has a [feed](halfmoon_wire::feed). Such a table is transactional.
+    pub has_feed: bool,
     /// Whether the table's objects are in a store outside the cluster. Such a table is never switched.
     pub is_external: bool,
     /// Whether the system chooses the protocol that leaves fewer bytes in the log, rather than the faster
@@ -102,6 +104,7 @@ impl TableSpec {
             transactional: false,
             checks_writes: false,
             watched: false,
+            has_feed: false,
             is_external: false,
             prefers_space: false,
             switching: None,

@@ -19,7 +19,7 @@ mod webhook;
 pub use queue::{Queue, QueueSpec, Rate};
 pub use record::Record;
 pub use registry::{
-    CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, Consent, DeployError, Function,
-    LeftBehind, NoConsent, Owner, Registry, Release, table_spec,
+    CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, Consent, DeployError, Feed,
+    Function, LeftBehind, NoConsent, Owner, Registry, Release, table_spec,
 };
 pub use webhook::WebhookSpec;

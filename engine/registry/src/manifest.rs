@@ -21,8 +21,9 @@ pub const TIMEOUT_DEFAULT_MS: u64 = 30_000;
 pub const RETRY_FOR_DEFAULT_MS: u64 = 60 * 60 * 1000;
 /// The longest time for retries that a function may declare, in ms: 30 days.
 pub const RETRY_FOR_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
-/// The longest time for which a function may keep its keys, in seconds: a year. Each takes room on the disks.
-const KEEP_KEYS_MAX_S: u64 = 366 * 24 * 60 * 60;
+/// The longest time for which a function may keep its keys, or a feed its commits, in seconds: a year. Each
+/// takes room on the disks.
+const KEEP_MAX_S: u64 = 366 * 24 * 60 * 60;
 /// How long a webhook keeps its keys unless it says so, in seconds. Senders deliver again for days.
 const WEBHOOK_KEYS_S: u32 = 7 * 24 * 60 * 60;
 /// Older releases wrote this number of attempts into the records of functions that declare no limit.
@@ -169,6 +170,18 @@ pub struct TableDecl {
     /// The name of the secret with the address of the table's store, if the table is external.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
+    /// How long the table's feed keeps commits, in seconds. Such a table is transactional. 0 ends the feed.
+    /// Without a time, the feed stays as it is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feed_s: Option<u64>,
+}
+
+impl TableDecl {
+    /// Whether the declaration asks for a feed.
+    #[must_use]
+    pub fn has_feed(&self) -> bool {
+        self.feed_s.is_some_and(|keep_s| keep_s > 0)
+    }
 }
 
 /// The description that a binary prints when it is asked for it.
@@ -274,6 +287,9 @@ pub enum ManifestError {
     /// A wait would take an eviction for a write.
     #[error("table {0:?} is watched, so it cannot be in a store")]
     WatchedInStore(String),
+    /// A feed shows the records of the log.
+    #[error("table {0:?} has a feed, so it has to be transactional, and cannot be in a store")]
+    Feed(String),
     /// A function of this name is declared as a webhook that cannot work.
     #[error("the webhook {0:?}: {1}")]
     Webhook(String, String),
@@ -346,6 +362,7 @@ impl Manifest {
     #[must_use]
     pub fn needs_safe_defaults(&self) -> bool {
         self.functions.iter().any(|spec| spec.keep_keys_s.is_some() || spec.latest_only)
+            || self.tables.iter().any(TableDecl::has_feed)
     }
 
     /// The name of a webhook that anybody may call, if there is one.
@@ -370,7 +387,7 @@ impl Manifest {
         for function in &self.functions {
             check_limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
             check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
-            check_limit("keep_keys_s", function.keep_keys_s.unwrap_or(0), KEEP_KEYS_MAX_S)?;
+            check_limit("keep_keys_s", function.keep_keys_s.unwrap_or(0), KEEP_MAX_S)?;
             if function.latest_only && function.schedule.is_none() {
                 return Err(ManifestError::NoSchedule(function.name.clone()));
             }
@@ -398,6 +415,10 @@ impl Manifest {
             }
             if table.watched && table.store.is_some() {
                 return Err(ManifestError::WatchedInStore(table.name.clone()));
+            }
+            check_limit("feed_s", table.feed_s.unwrap_or(0), KEEP_MAX_S)?;
+            if table.has_feed() && (!table.transactional || table.store.is_some()) {
+                return Err(ManifestError::Feed(table.name.clone()));
             }
             table.store.as_deref().map(names::check).transpose()?;
         }

@@ -21,6 +21,7 @@
 
 mod claims;
 mod consent;
+mod feeds;
 mod limits;
 mod queues;
 mod releases;
@@ -43,6 +44,7 @@ use crate::walls::Reach;
 use crate::{Queue, Record};
 pub use claims::{Claim, Owner};
 pub use consent::{Consent, LeftBehind, NoConsent};
+pub use feeds::Feed;
 pub use limits::{CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX};
 pub use releases::{Changes, Release};
 
@@ -92,6 +94,8 @@ pub struct Registry {
     claims: BTreeMap<String, Rc<Claim>>,
     /// The queues that functions have named, by their hashes.
     queues: BTreeMap<u64, Queue>,
+    /// The tables that have ever had a feed, each with the one that it has now.
+    feeds: BTreeMap<String, Option<Feed>>,
 }
 
 /// Why a deployment cannot be made.
@@ -195,7 +199,7 @@ pub enum DeployError {
     /// The cluster would have too many functions or tables.
     #[error("the cluster holds as many {what} as it may: {limit}")]
     Full {
-        /// "functions" or "tables".
+        /// "functions", "tables" or "feeds".
         what: &'static str,
         /// The most that a cluster holds.
         limit: usize,
@@ -225,6 +229,7 @@ impl Registry {
             Record::DropTable(table) => {
                 self.note_record(seq, unused);
                 self.table_removals.entry(table.clone()).or_default().push(seq);
+                self.note_feed(seq, table, Some(0));
             }
             Record::Claim(claim) => {
                 self.apply_claim(claim.clone())?;
@@ -261,13 +266,20 @@ impl Registry {
                 self.renewals.insert(name.clone(), seq);
             }
 
+            let feed_s = self.note_feed(seq, &name, table.feed_s);
             let settings = self.tables.entry(name).or_default();
             let last = settings.last().map(|(_, last)| last);
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
             let watched = last.filter(|_| !renews).map_or(table.watched, |last| last.watched);
             let auto = table.auto || self.auto_namespaces.contains(&deploy.namespace);
-            let next =
-                TableDecl { transactional, watched, auto, reads: Vec::new(), ..table.clone() };
+            let next = TableDecl {
+                transactional,
+                watched,
+                auto,
+                feed_s,
+                reads: Vec::new(),
+                ..table.clone()
+            };
             if last != Some(&next) || !exists {
                 settings.push((seq, next));
             }
@@ -299,6 +311,7 @@ impl Registry {
     /// must be able to use its tables.
     pub fn check(&self, deploy: &Deploy) -> Result<(), DeployError> {
         self.check_rules(deploy)?;
+        self.check_feeds(deploy)?;
         if deploy.manifest.has_waits()
             && matches!(deploy.protocol, Protocol::Boki | Protocol::Unlogged)
         {
@@ -633,6 +646,7 @@ pub fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> Ta
         transactional,
         checks_writes: transactional || named.is_none(),
         watched: declared.watched,
+        has_feed: declared.has_feed(),
         is_external: declared.store.is_some(),
         prefers_space: declared.prefer == Prefer::Space,
         switching: None,

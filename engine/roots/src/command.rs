@@ -30,6 +30,7 @@ use crate::calls::{
 use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
+use crate::tables::feeds::{self, FeedCommand};
 pub use crate::tables::releasing::{
     DeployBinary, Deployed, Gate, Release, Released, Rollback, Undeployed,
 };
@@ -72,6 +73,8 @@ pub enum Command {
     Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
     /// Read or write the objects of a table.
     Data(Box<DataCommand>),
+    /// Read the feed of a table.
+    Feed(Box<FeedCommand>),
     /// Start a failed or cancelled root once more.
     Restart(InstanceId, oneshot::Sender<Restarted>),
     /// Answers like [`Self::Restart`], but starts nothing.
@@ -190,6 +193,10 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut
         }
         Command::Data(command) => {
             let work = data::carry_out(base, Rc::clone(&engine.data), *command);
+            drop(engine.base.executor.spawn(work));
+        }
+        Command::Feed(command) => {
+            let work = feeds::carry_out(base, Rc::clone(&engine.feeds), *command);
             drop(engine.base.executor.spawn(work));
         }
         Command::Restart(id, reply) => {

@@ -12,6 +12,7 @@ use crate::base::{Base, Parts, kept_filter, secrets};
 use crate::calls::health::{self, MachineTrouble};
 use crate::calls::{Calls, roots, schedules, sleepers};
 use crate::tables::data::Data;
+use crate::tables::feeds::Feeds;
 use crate::tables::scans::Scans;
 use crate::tables::switching::{self, Switches};
 use crate::tables::{self, external, walls};
@@ -25,6 +26,7 @@ pub struct Engine {
     pub(crate) scans: Rc<Scans>,
     /// The requests from outside for the objects of tables.
     pub(crate) data: Rc<Data>,
+    pub(crate) feeds: Rc<Feeds>,
     pub(crate) calls: Rc<Calls>,
 }
 
@@ -35,11 +37,12 @@ impl Engine {
         let awake_max = parts.awake_max;
         let (base, scans) = (Rc::new(Base::new(parts)), Rc::<Scans>::default());
         let data = Rc::new(Data::new(Rc::clone(&scans)));
+        let feeds = Rc::new(Feeds::new(Rc::clone(&scans)));
         let calls = Rc::new(Calls::new(Rc::clone(&base), Rc::clone(&scans), awake_max));
         let watched = Rc::clone(&calls);
         let switches = Rc::new(Switches::new(move || watched.are_running()));
 
-        let engine = Rc::new(Self { base, switches, scans, data, calls });
+        let engine = Rc::new(Self { base, switches, scans, data, feeds, calls });
         engine.follow_log();
         engine.start_tasks();
         engine
@@ -49,7 +52,8 @@ impl Engine {
     fn start_tasks(&self) {
         let executor = &self.base.executor;
         let (base, calls) = (|| Rc::clone(&self.base), || Rc::clone(&self.calls));
-        let tidy = tables::tidy(base(), Rc::clone(&self.scans), Rc::clone(&self.data));
+        let (data, feeds) = (Rc::clone(&self.data), Rc::clone(&self.feeds));
+        let tidy = tables::tidy(base(), Rc::clone(&self.scans), data, feeds);
 
         executor.spawn_reserved(sleepers::serve(calls())).map(drop).ok();
         executor.spawn_reserved(tail_lease::run(base())).map(drop).ok();
@@ -244,11 +248,13 @@ impl Engine {
             RecordKind::Data => {
                 self.base.cache.apply(record);
                 self.scans.apply(record);
+                self.feeds.followers.apply(record);
                 let (registry, intent, loads) = (tag::registry(), tag::intent(), tag::loads());
                 let waits = tag::waits();
                 for pos in record.tags() {
                     if pos.tag() == registry {
                         self.base.apply_deploy(record);
+                        self.feeds.followers.tidy(&self.base);
                     } else if pos.tag() == intent {
                         self.calls.apply_intent(record);
                     } else if pos.tag() == loads {

@@ -17,7 +17,7 @@
 //! | floor | has |
 //! |---|---|
 //! | `calls` | roots, their sessions with workers, sleepers, schedules and webhooks |
-//! | `tables` | scans, switches, exports, requests for objects, and deployments |
+//! | `tables` | scans, switches, exports, feeds, requests for objects, and deployments |
 //! | `base` | the log, the state store, the registry, secrets, stores, and the operations of the protocols |
 //!
 //! # Words
@@ -59,4 +59,4 @@ pub use calls::{MOVE_AFTER_NS, history, webhooks};
 pub use command::carry_out;
 pub use engine::Engine;
 pub use status::{describe, describe_deployment};
-pub use tables::data;
+pub use tables::{data, feeds};

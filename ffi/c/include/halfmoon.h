@@ -181,6 +181,10 @@ int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relax
  * tables that hm_app_table adds after this call. Null, the default, keeps them in the cluster. */
 int32_t hm_app_store(hm_app *app, const char *secret);
 
+/* Gives the table that is added next a feed, which keeps each commit for this time. The table is
+ * transactional, too. A time of 0 ends the feed that the table has. */
+int32_t hm_app_feed(hm_app *app, uint64_t time_ms);
+
 /* Adds a watched table: functions can wait on its objects. It is transactional, too. */
 int32_t hm_app_watched_table(hm_app *app, const char *name);
 

@@ -640,6 +640,8 @@ public:
         return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, true));
     }
     App &watched_table(const char *name) & { return note(hm_app_watched_table(handle(), name)); }
+    // This applies to the table that is added next.
+    App &feed(uint64_t time_ms) & { return note(hm_app_feed(handle(), time_ms)); }
 
     // These apply to all functions that are added later.
     App &thread_safe(bool is_so) & { return note(hm_app_thread_safe(handle(), is_so)); }
@@ -683,6 +685,7 @@ public:
     HALFMOON_ON_TEMPORARY(table)
     HALFMOON_ON_TEMPORARY(transactional_table)
     HALFMOON_ON_TEMPORARY(watched_table)
+    HALFMOON_ON_TEMPORARY(feed)
     HALFMOON_ON_TEMPORARY(thread_safe)
     HALFMOON_ON_TEMPORARY(waits)
     HALFMOON_ON_TEMPORARY(private_functions)

@@ -69,6 +69,8 @@ pub struct hm_app {
     is_private: bool,
     /// The secret with the address of a store. This applies to tables that are added from now on.
     store: Option<String>,
+    /// How long the feed of the next table keeps commits.
+    feed: Option<Duration>,
     /// The cron expression and the time zone for the next function.
     schedule: Option<(String, String)>,
     /// Whether only the latest missed time of the next function runs.
@@ -128,6 +130,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         history: false,
         is_private: false,
         store: None,
+        feed: None,
         schedule: None,
         is_latest_only: false,
         keep_keys: None,
@@ -172,6 +175,7 @@ pub unsafe extern "C" fn hm_app_table(
     let table = if prefers_space { table.prefer(Prefer::Space) } else { table };
     let table = if transactional { table.transactional() } else { table };
     let table = if let Some(secret) = &app.store { table.store(secret) } else { table };
+    let table = app.feed.take().into_iter().fold(table, Table::feed);
     app.app = std::mem::take(&mut app.app).table(table);
     HM_OK
 }
@@ -185,11 +189,20 @@ pub unsafe extern "C" fn hm_app_store(app: *mut hm_app, secret: *const c_char) -
     HM_OK
 }
 
+/// Gives the table that is added next a feed, which keeps each commit for this time. The table is
+/// transactional, too. A time of 0 ends the feed that the table has.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_feed(app: *mut hm_app, time_ms: u64) -> i32 {
+    context!(app).feed = Some(Duration::from_millis(time_ms));
+    HM_OK
+}
+
 /// Adds a watched table: functions can wait on its objects. It is transactional, too.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_watched_table(app: *mut hm_app, name: *const c_char) -> i32 {
     let (name, app) = (check!(app, text(name)), context!(app));
-    app.app = std::mem::take(&mut app.app).table(Table::new(name).watched());
+    let table = app.feed.take().into_iter().fold(Table::new(name).watched(), Table::feed);
+    app.app = std::mem::take(&mut app.app).table(table);
     HM_OK
 }
 

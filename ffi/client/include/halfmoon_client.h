@@ -1,4 +1,4 @@
-/* The client of Halfmoon for C: it calls functions from outside a cluster.
+/* The client of Halfmoon for C: it calls functions and reads feeds from outside a cluster.
  *
  * This file is generated from the sources of the package halfmoon-c-client. Do not edit it.
  *
@@ -11,7 +11,7 @@
  *   runs none of your code. After a fork, the client is invalid in the child.
  * - All calls to one engine share one connection. If a server does not speak HTTP/2, each call under
  *   way has its own.
- * - Free each client and each answer once, and do not use it after that.
+ * - Free each client, answer, reader and event once, and do not use it after that.
  */
 #ifndef HALFMOON_CLIENT_H
 #define HALFMOON_CLIENT_H
@@ -106,6 +106,65 @@ typedef struct hm_client_answer {
     const char *id;
 } hm_client_answer;
 
+/* A reader of the feed of a table. Free it with hm_client_feed_free, before its client. */
+typedef struct hm_client_feed hm_client_feed;
+
+/* What a reader wants. Each field but the first may be null or 0. */
+typedef struct hm_client_feed_request {
+    /* NAME or NAMESPACE/NAME. */
+    const char *table;
+    /* Only this key. Default: all keys. */
+    const void *key;
+    /* Its number of bytes. */
+    size_t key_len;
+    /* Whether all keys count that begin with it. */
+    bool is_prefix;
+    /* The cursor of the last event that the program has got. Default: the feed begins now. */
+    const char *after;
+    /* Whether a reader without a cursor first gets the objects that exist. */
+    bool snapshot;
+} hm_client_feed_request;
+
+/* A write of one object. */
+typedef struct hm_client_change {
+    /* The key. No NUL follows it. */
+    const uint8_t *key;
+    /* Its number of bytes. */
+    size_t key_len;
+    /* The new value, or null if the object is deleted or the value is long. No NUL follows it. */
+    const uint8_t *value;
+    /* Its number of bytes. */
+    size_t value_len;
+    /* Whether the object is deleted. */
+    bool is_deleted;
+    /* Whether the value has more than 32 KiB, and so is left out. */
+    bool is_long;
+} hm_client_change;
+
+/* An event of a feed, or an error. No text in it is null. All of it is valid until hm_client_event_free. */
+typedef struct hm_client_event {
+    /* HM_CLIENT_OK for an event. With any other status, only the code and the message are set. */
+    int32_t status;
+    /* "commit", "snapshot" or "heartbeat". */
+    const char *kind;
+    /* A reader that begins after this cursor gets exactly the later events. */
+    const char *cursor;
+    /* The position in the log. */
+    uint64_t position;
+    /* The time of a commit, in ms since 1970. */
+    uint64_t time_ms;
+    /* Whether a snapshot is whole with this event. */
+    bool complete;
+    /* The changes. */
+    const hm_client_change *changes;
+    /* Their number. */
+    size_t count;
+    /* With HM_CLIENT_ERROR, the code of the error, such as "cursor_gone". */
+    const char *code;
+    /* What has happened, for people. */
+    const char *message;
+} hm_client_event;
+
 /* Makes a client, and starts its thread. It resolves names now, which blocks, and connects at its first
  * call. If it fails, it returns null, and writes the reason to `error`, which has room for `error_len`
  * bytes. */
@@ -133,6 +192,25 @@ hm_client_answer *hm_client_next(const hm_client *client);
 
 /* Frees an answer, before or after its client. It may be null. */
 void hm_client_answer_free(hm_client_answer *answer);
+
+/* Begins to read a feed, on a connection of its own, and returns at once. It copies the request. If an
+ * engine fails, the reader goes on at another one. Returns null if an argument is invalid, or the system
+ * refuses a descriptor. */
+hm_client_feed *hm_client_changes(const hm_client *client, const hm_client_feed_request *request);
+
+/* A descriptor for poll or epoll, which is readable while events wait. Do not read or close it. It is -1 for
+ * an invalid reader. */
+int hm_client_feed_fd(const hm_client_feed *feed);
+
+/* Takes the oldest event. Returns null if none comes within `wait_ms`, or before a signal. An error comes if
+ * an engine refuses the reader, or if none has sent anything for a minute. The reader tries again after it. */
+hm_client_event *hm_client_feed_next(const hm_client_feed *feed, uint64_t wait_ms);
+
+/* Frees an event, before or after its reader. It may be null. */
+void hm_client_event_free(hm_client_event *event);
+
+/* Frees a reader, and the events that were not taken. No other thread may still use it. It may be null. */
+void hm_client_feed_free(hm_client_feed *feed);
 
 #ifdef __cplusplus
 }

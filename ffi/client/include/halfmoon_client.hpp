@@ -39,6 +39,46 @@ private:
     std::unique_ptr<hm_client_answer, void (*)(hm_client_answer *)> answer_;
 };
 
+// An event of a feed. It is false if it is an error. Its fields are those of hm_client_event, and it is the range
+// of its changes. All of that is valid while it lives.
+class [[nodiscard]] Event {
+public:
+    explicit Event(hm_client_event *event) : event_(event, hm_client_event_free) {}
+
+    explicit operator bool() const { return event_->status == HM_CLIENT_OK; }
+    const hm_client_event *operator->() const { return event_.get(); }
+    const hm_client_change *begin() const { return event_->changes; }
+    const hm_client_change *end() const { return event_->changes + event_->count; }
+
+private:
+    std::unique_ptr<hm_client_event, void (*)(hm_client_event *)> event_;
+};
+
+inline std::string_view key_of(const hm_client_change &change) {
+    return {reinterpret_cast<const char *>(change.key), change.key_len};
+}
+
+inline std::string_view value_of(const hm_client_change &change) {
+    return {reinterpret_cast<const char *>(change.value), change.value_len};
+}
+
+// A reader of a feed. It is false if its request was invalid. It has to end before its client.
+class Feed {
+public:
+    explicit Feed(hm_client_feed *feed) : feed_(feed, hm_client_feed_free) {}
+
+    explicit operator bool() const { return feed_ != nullptr; }
+    int fd() const { return hm_client_feed_fd(feed_.get()); }
+
+    std::optional<Event> next(uint64_t wait_ms) const {
+        hm_client_event *event = hm_client_feed_next(feed_.get(), wait_ms);
+        return event == nullptr ? std::nullopt : std::make_optional<Event>(event);
+    }
+
+private:
+    std::unique_ptr<hm_client_feed, void (*)(hm_client_feed *)> feed_;
+};
+
 // A client of the engines of one cluster. If it is false, `error` says why, and each call is invalid.
 class Client {
 public:
@@ -70,6 +110,8 @@ public:
         hm_client_answer *answer = hm_client_next(handle());
         return answer == nullptr ? std::nullopt : std::make_optional<Answer>(answer);
     }
+
+    Feed changes(const hm_client_feed_request &request) const { return Feed(hm_client_changes(handle(), &request)); }
 
 private:
     // A NUL would cut a key, so that two calls become one. Such a text is invalid.

@@ -1,5 +1,7 @@
 //! The functions and types that C sees. Their comments become those of the header.
 
+mod feeds;
+
 use std::error::Error as _;
 use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::path::Path;
@@ -12,6 +14,7 @@ use halfmoon_api::{Client, Credentials, SetupError, Token};
 
 use crate::answers::{Answer, Load};
 use crate::driver::{Call, Driver};
+pub use feeds::*;
 
 /// The function has returned a result. From hm_client_submit: the call is under way.
 pub const HM_CLIENT_OK: i32 = 0;
@@ -212,13 +215,16 @@ pub unsafe extern "C" fn hm_client_answer_free(answer: *mut hm_client_answer) {
 }
 
 fn hand_out(Answer { tag, status, data, code, message, id }: Answer) -> *mut hm_client_answer {
-    // A function's error may have a NUL, which would cut the text.
-    let texts = [code, message, id].map(|text| CString::new(text.replace('\0', "\\0")));
-    let texts = texts.map(Result::unwrap_or_default);
+    let texts = c_texts([code, message, id]);
     let [code, message, id] = texts.each_ref().map(|text| text.as_ptr());
     let answer =
         hm_client_answer { tag, status, data: data.as_ptr(), len: data.len(), code, message, id };
     Box::into_raw(Box::new(OwnedAnswer { answer, _data: data, _texts: texts })).cast()
+}
+
+fn c_texts<const N: usize>(texts: [String; N]) -> [CString; N] {
+    // A function's error may have a NUL, which would cut the text.
+    texts.map(|text| CString::new(text.replace('\0', "\\0")).unwrap_or_default())
 }
 
 /// The driver of a client. `None` if the client is null, or is that of another process.
@@ -252,12 +258,8 @@ unsafe fn parse<'a>(request: *const hm_client_request) -> Option<Call<'a>> {
         unsafe { request.as_ref() }?;
     // SAFETY: the caller promises the same of its texts.
     let [function, key] = [function, key].map(|pointer| unsafe { text(pointer) }?.ok());
-    let input = match input_len {
-        0 => &[][..],
-        _ if input.is_null() || isize::try_from(input_len).is_err() => return None,
-        // SAFETY: the caller promises the same of its input, which is not null.
-        _ => unsafe { std::slice::from_raw_parts(input.cast(), input_len) },
-    };
+    // SAFETY: the caller promises the same of its input.
+    let input = unsafe { bytes(input, input_len) }?;
 
     let within = if deadline_ms == 0 { Duration::MAX } else { Duration::from_millis(deadline_ms) };
     // Without a key, each repetition of the request would be a call.
@@ -269,4 +271,14 @@ unsafe fn parse<'a>(request: *const hm_client_request) -> Option<Call<'a>> {
 unsafe fn text<'a>(pointer: *const c_char) -> Option<Result<&'a str, Utf8Error>> {
     // SAFETY: the caller promises that a text which is not null ends with a NUL, and stays as it is.
     (!pointer.is_null()).then(|| unsafe { CStr::from_ptr(pointer) }.to_str())
+}
+
+/// `None` if there are bytes, and the pointer is null.
+unsafe fn bytes<'a>(pointer: *const c_void, len: usize) -> Option<&'a [u8]> {
+    match len {
+        0 => Some(&[]),
+        _ if pointer.is_null() || isize::try_from(len).is_err() => None,
+        // SAFETY: the caller promises that the bytes are valid while the result is used.
+        _ => Some(unsafe { std::slice::from_raw_parts(pointer.cast(), len) }),
+    }
 }

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use halfmoon_api::Client;
+use halfmoon_api::feeds::ChangesQuery;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::answers::{Answer, Answers, Load};
+use crate::feeds::Feed;
 use crate::signals::without_signals;
 
 /// A call, as the program has described it.
@@ -37,6 +40,9 @@ pub(crate) struct Driver {
     /// Each job is admitted by `answers`, or has a thread that waits for it. That bounds this queue.
     jobs: UnboundedSender<Job>,
     pub(crate) answers: Arc<Answers>,
+    /// What the readers of feeds need.
+    client: Arc<Client>,
+    runtime: Handle,
     /// It ends once `jobs` is dropped, so it comes after that.
     _thread: Joined,
     process: u32,
@@ -50,10 +56,18 @@ impl Driver {
         let answers = Arc::new(Answers::new(max)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (jobs, received) = unbounded_channel();
-        let work = run(Arc::new(client), received, Arc::clone(&answers));
+        let (client, handle) = (Arc::new(client), runtime.handle().clone());
+        let work = run(Arc::clone(&client), received, Arc::clone(&answers));
         let thread = std::thread::Builder::new().name("halfmoon-client".to_owned());
         let thread = without_signals(|| thread.spawn(move || runtime.block_on(work)))?;
-        Ok(Self { jobs, answers, _thread: Joined(Some(thread)), process: std::process::id() })
+        Ok(Self {
+            jobs,
+            answers,
+            client,
+            runtime: handle,
+            _thread: Joined(Some(thread)),
+            process: std::process::id(),
+        })
     }
 
     /// Whether this process has the thread. A child after a fork does not.
@@ -75,6 +89,11 @@ impl Driver {
             self.send(call, None);
         }
         is_admitted
+    }
+
+    /// Begins to read a feed.
+    pub(crate) fn changes(&self, table: String, query: ChangesQuery) -> io::Result<Feed> {
+        Feed::start((Arc::clone(&self.client), &self.runtime), table, query)
     }
 
     fn send(&self, call: &Call<'_>, waiter: Option<mpsc::SyncSender<Answer>>) {

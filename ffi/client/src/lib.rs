@@ -9,6 +9,7 @@
 mod abi;
 mod answers;
 mod driver;
+mod feeds;
 mod signals;
 
 pub use abi::*;

@@ -6,6 +6,8 @@
 #[path = "../../../engine/api/src/tests/misbehaving/cases.rs"]
 #[expect(dead_code, reason = "the file is shared with other tests")]
 mod cases;
+#[path = "../../../engine/api/src/tests/misbehaving/feeds.rs"]
+mod feeds;
 #[path = "../../../engine/api/src/tests/misbehaving/nginx.rs"]
 mod nginx;
 #[path = "../../../engine/api/src/tests/misbehaving/routes.rs"]
@@ -280,4 +282,30 @@ fn an_invalid_request_is_not_sent() {
     }
     assert_eq!(unsafe { hm_client_submit(null(), &valid) }, HM_CLIENT_INVALID);
     assert_eq!(server.calls(), 0);
+}
+
+#[test]
+fn a_reader_goes_on_after_its_last_event() {
+    feeds::run_cases(|address| unsafe {
+        let client = Client::of_servers([address.into()]);
+        assert!(hm_client_changes(client.0, &std::mem::zeroed()).is_null());
+        let request = hm_client_feed_request { table: c"t".as_ptr(), ..std::mem::zeroed() };
+        let (feed, mut lines) = (hm_client_changes(client.0, &request), Vec::new());
+        loop {
+            let pointer = hm_client_feed_next(feed, GIVE_UP_AFTER.as_millis() as u64);
+            let event = pointer.as_ref().unwrap();
+            let [kind, cursor, code] = [event.kind, event.cursor, event.code]
+                .map(|it| CStr::from_ptr(it).to_string_lossy().into_owned());
+            for change in std::slice::from_raw_parts(event.changes, event.count) {
+                assert_eq!(std::slice::from_raw_parts(change.value, change.value_len), b"1.50");
+            }
+            let status = event.status;
+            hm_client_event_free(pointer);
+            if status != HM_CLIENT_OK {
+                hm_client_feed_free(feed);
+                return (lines, code);
+            }
+            lines.push(format!("{kind} {cursor}"));
+        }
+    });
 }

@@ -6,7 +6,7 @@
 mod generator;
 
 const PREAMBLE: &str = "\
-/* The client of Halfmoon for C: it calls functions from outside a cluster.
+/* The client of Halfmoon for C: it calls functions and reads feeds from outside a cluster.
  *
  * This file is generated from the sources of the package halfmoon-c-client. Do not edit it.
  *
@@ -19,7 +19,7 @@ const PREAMBLE: &str = "\
  *   runs none of your code. After a fork, the client is invalid in the child.
  * - All calls to one engine share one connection. If a server does not speak HTTP/2, each call under
  *   way has its own.
- * - Free each client and each answer once, and do not use it after that.
+ * - Free each client, answer, reader and event once, and do not use it after that.
  */
 #ifndef HALFMOON_CLIENT_H
 #define HALFMOON_CLIENT_H
@@ -35,5 +35,9 @@ extern \"C\" {
 
 #[test]
 fn the_header_matches_the_sources() {
-    generator::check("include/halfmoon_client.h", PREAMBLE, &[include_str!("../src/abi.rs")]);
+    generator::check(
+        "include/halfmoon_client.h",
+        PREAMBLE,
+        &[include_str!("../src/abi.rs"), include_str!("../src/abi/feeds.rs")],
+    );
 }

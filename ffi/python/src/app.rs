@@ -26,6 +26,7 @@ struct TableSettings {
     #[pyo3(attribute("_reads"))]
     reads: Vec<String>,
     store: Option<String>,
+    feed: Option<Duration>,
 }
 
 /// The attributes of a `Handler` in Python.
@@ -108,6 +109,7 @@ fn table(settings: &TableSettings) -> PyResult<Table> {
     };
     let table = if settings.transactional { table.transactional() } else { table };
     let table = if let Some(secret) = &settings.store { table.store(secret) } else { table };
+    let table = settings.feed.into_iter().fold(table, Table::feed);
     Ok(if settings.watched { table.watched().reads(&settings.reads) } else { table })
 }
 

@@ -199,3 +199,37 @@ def test_queues(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
     engine.call(page.bill, {"tenant": "acme"})
     assert booked == [{"account": "ada"}]
     assert "acme" in capsys.readouterr().out
+
+
+def test_feeds(load: Load, cluster: Cluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    blocks = blocks_of("docs/feeds.md")
+    head = "from __future__ import annotations\nfrom datetime import timedelta\n"
+    head += "import halfmoon as hm\napp = hm.App()\n"
+    (tmp_path / "month.py").write_text(head + blocks[0] + blocks[3])
+    page, client = load(*blocks), cluster.deploy(tmp_path / "month.py", "month")
+
+    page.close(client, "2027-01")
+    assert capsys.readouterr().out.endswith("100 %\n")
+
+    def show(view: dict[str, int]) -> None:
+        if view == {"bob": 2}:
+            raise InterruptedError
+        cluster.ask(
+            "table",
+            *(["delete", "month/balances", "ada"] if "bob" in view else ["put", "month/balances", "bob", 2]),
+        )
+
+    cluster.ask("table", "put", "month/balances", "ada", 1)
+    with pytest.raises(InterruptedError):
+        page.watch(client, show)
+
+    # The warehouse crashes after each event. A row that came twice would break its primary key.
+    def first_event(*arguments: Any, **options: Any) -> Any:
+        return [next(event for event in client.changes(*arguments, **options) if event.changes)]
+
+    with run_server() as address:
+        for number in range(3):
+            cluster.ask("table", "put", "month/charges", f"c{number}", '{"customer": "ada", "credits": 2}')
+            with psycopg.connect(address) as db:
+                page.ship(types.SimpleNamespace(changes=first_event), db)
+        assert query(address, "select id from charges order by id") == ["c0", "c1", "c2"]

@@ -30,6 +30,13 @@ REFUSAL = {
 }
 
 
+def first_of(events: Any) -> object:
+    async def first() -> object:
+        return await anext(events)
+
+    return first() if hasattr(events, "__anext__") else next(events)
+
+
 def run(case: Any, client: Any) -> None:
     name, key, headers = case.get("name", "f"), case.get("key", "k"), case.get("headers")
     timeout = case["timeout_ms"] / 1000 if "timeout_ms" in case else None
@@ -44,6 +51,7 @@ def run(case: Any, client: Any) -> None:
         "result": lambda: handle.result(timeout),
         "cancel": handle.cancel,
         "resolve": lambda: client.resolve(hm.App().table(name, int, watched=True), key, 2),
+        "changes": lambda: first_of(client.changes(hm.Table(name, int), key=key, after="c", snapshot=True)),
     }
     ended(operations[case["do"]]())
 

@@ -78,6 +78,7 @@ pub struct Table {
     pub(crate) reads: Vec<String>,
     pub(crate) prefer: Option<Prefer>,
     pub(crate) store: Option<String>,
+    pub(crate) feed: Option<Duration>,
 }
 
 impl Table {
@@ -93,6 +94,7 @@ impl Table {
             reads: Vec::new(),
             prefer: None,
             store: None,
+            feed: None,
         }
     }
 
@@ -127,6 +129,14 @@ impl Table {
     #[must_use]
     pub fn watched(self) -> Self {
         Self { watched: true, ..self.transactional() }
+    }
+
+    /// Lets clients read the table's commits as a feed, and keeps each for this time, a year at most. The
+    /// table is then transactional, too. A later declaration without a feed leaves it as it is. A time of 0
+    /// ends it.
+    #[must_use]
+    pub fn feed(self, keep: Duration) -> Self {
+        Self { feed: Some(keep), ..self.transactional() }
     }
 
     /// Names the kinds of values that the program may be able to read. If the table is watched, engines

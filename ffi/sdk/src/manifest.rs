@@ -107,11 +107,12 @@ fn table(table: &Table) -> String {
         Prefer::Time => "time",
         Prefer::Space => "space",
     };
+    let feed_s = table.feed.map(|it| it.as_secs().saturating_add((it.subsec_nanos() > 0).into()));
     let kinds: Vec<String> = table.reads.iter().map(|kind| text(kind)).collect();
     let reads =
         (table.watched && !kinds.is_empty()).then(|| format!(",\"reads\":[{}]", kinds.join(",")));
     format!(
-        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}{}{}}}",
+        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}{}{}{}}}",
         text(&table.name),
         text(table.protocol.name()),
         text(order),
@@ -120,6 +121,7 @@ fn table(table: &Table) -> String {
         if table.prefer == Some(Prefer::Time) { ",\"auto\":true" } else { "" },
         if table.watched { ",\"watched\":true" } else { "" },
         reads.unwrap_or_default(),
+        feed_s.map(|keep_s| format!(",\"feed_s\":{keep_s}")).unwrap_or_default(),
         table.store.as_ref().map(|store| format!(",\"store\":{}", text(store))).unwrap_or_default(),
     )
 }

@@ -21,7 +21,9 @@ use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 #[non_exhaustive]
 pub enum ServeError {
     /// The engine would skip a declaration.
-    #[error("`keep_keys` and `latest_only` need Halfmoon 0.9.0: finish the upgrade of the cluster")]
+    #[error(
+        "`keep_keys`, `latest_only` and `feed` need Halfmoon 0.9.0: finish the upgrade of the cluster"
+    )]
     OldEngine,
     /// The program's functions and tables cannot be deployed.
     #[error(transparent)]
@@ -92,7 +94,8 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
 /// Refuses an engine of 0.8.0 if it would skip a declaration. Its deployment fails then.
 #[cfg_attr(not(feature = "async"), expect(unreachable_pub, reason = "only `embed` exports it"))]
 pub fn check_engine(app: &App, worker: &WorkerSide) -> Result<(), ServeError> {
-    let is_new = app.functions.iter().any(|it| it.keep_keys.is_some() || it.is_latest_only);
+    let is_new = app.functions.iter().any(|it| it.keep_keys.is_some() || it.is_latest_only)
+        || app.tables.iter().any(|table| table.feed.is_some());
     if is_new && !worker.knows_undos() { Err(ServeError::OldEngine) } else { Ok(()) }
 }
 

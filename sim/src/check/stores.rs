@@ -6,14 +6,15 @@
 //! - If a base names a large value, that value is on a quorum. A node that has folded a later write of the
 //!   object counts for that: it has deleted the value, and answers with its later base.
 //! - The base of a deleted object stays until the disk marks of all members cover the deletion.
+//! - A node has the pieces of all commits that are in a feed, as far as it has folded them, and no wrong one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Base, BaseValue, Key};
-use halfmoon_wire::payload::Entry;
-use halfmoon_wire::{NodeId, ObjectKey, RecordKind, SeqNum, registry};
+use halfmoon_wire::payload::{Entry, Stored};
+use halfmoon_wire::{NodeId, ObjectKey, RecordKind, RecordRef, SeqNum, feed, registry, tag};
 
 use super::Judge;
 use super::log::History;
@@ -21,6 +22,7 @@ use crate::disk::Drive;
 
 const FOLDED: &str = "the base of an object is the last write that is folded";
 const VALUE_ON_QUORUM: &str = "a large value that a base names is on a quorum";
+const FEEDS_KEPT: &str = "a member has each commit of a feed that it has folded";
 const DELETION_KEPT: &str = "a deletion is kept until the disk marks of all members cover it";
 
 /// The bases in an embedded database, by their keys there.
@@ -45,6 +47,15 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
         found.remove(&key::base(registry::Part::new(0).object()));
 
         let expected = expected_bases(history, folded);
+        for (key, (piece, is_needed)) in expected_pieces(history, folded) {
+            if found.remove(&key).map_or(is_needed, |found| *found != piece) {
+                judge.report(
+                    now_ns,
+                    FEEDS_KEPT,
+                    format!("node {node}, folded up to {folded}: {key:?}"),
+                );
+            }
+        }
         for (key, value) in &expected {
             let base = Base::parse(value).ok();
             let is_right = match found.remove(key) {
@@ -126,4 +137,38 @@ fn expected_bases(history: &History, upto: SeqNum) -> Bases {
     }
 
     bases
+}
+
+/// The pieces of the commits up to a position, of the tables that have ever had a feed. Each comes with
+/// whether its feed still has it at the end of the log.
+fn expected_pieces(history: &History, upto: SeqNum) -> BTreeMap<Key, (Vec<u8>, bool)> {
+    let is_of_feeds =
+        |record: &RecordRef<'_>| record.tags().any(|place| place.tag() == tag::feeds());
+    let mut begins = BTreeMap::new();
+    for record in history.records().filter(is_of_feeds) {
+        for (object, value) in Entry::decode(record.payload()).iter().flat_map(Entry::writes) {
+            let after = if let Some(Stored::Inline(it)) = value {
+                feed::begins_after(record.seq(), it)
+            } else {
+                SeqNum::MAX
+            };
+            begins.insert(object.key.clone(), after);
+        }
+    }
+
+    let mut pieces = BTreeMap::new();
+    for record in history.records().take_while(|record| record.seq() <= upto && !begins.is_empty())
+    {
+        let (Ok(entry), seq) = (Entry::decode(record.payload()), record.seq()) else { continue };
+        for (table, commit) in
+            feed::commits(&record, &entry, |it| begins.contains_key(it.as_bytes()))
+        {
+            for (number, piece) in commit.pieces() {
+                let base = Base { seq, value: BaseValue::Inline(&piece) }.encode();
+                pieces
+                    .insert(key::piece(table, seq, number), (base, begins[table.as_bytes()] < seq));
+            }
+        }
+    }
+    pieces
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{
-    Key, Names, Outcome, Partition, StoreContents, Task, TaskResult, Writes, lapses_at,
+    Feeds, Key, Names, Outcome, Partition, StoreContents, Task, TaskResult, Writes, lapses_at,
 };
 use halfmoon_storage::{
     BinaryPiece, KeyValue, KeyValueEvent, LogKind, Page, Pair, Put, Selection, Synced,
@@ -166,7 +166,8 @@ impl DatabaseFiles {
     /// Runs a task of garbage collection. Returns its result and the keys that it has changed.
     fn collect(&mut self, task: Task) -> (TaskResult, Vec<Key>) {
         let (mut writes, mut results) = (Writes::new(), Vec::new());
-        for (number, share) in task.divide(self.partition).into_iter().enumerate() {
+        let Ok(feeds) = Feeds::read(&self.current);
+        for (number, share) in task.divide(self.partition, feeds).into_iter().enumerate() {
             let Ok(Outcome { writes: own, result }) = share.run(&Part { files: self, number });
             assert!(own.keys().all(|key| self.partition.part_of(key) == number), "F7");
             writes.extend(own);

@@ -264,3 +264,27 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     // That filter goes on although its engine has skipped records.
     "FilterIgnoresGap",
 ];
+
+/// These show only in runs whose tables have feeds.
+pub(super) const OF_FEEDS: &[&str] = &[
+    // An engine opens a feed, or lets commits expire, although another one has just changed it.
+    "FeedOpenedTwice",
+    // Readers go on getting commits after their feed has ended.
+    "EndedFeedFollowed",
+    // A reader gets commits from the log although its feed has ended since its cursor.
+    "FeedSpansBreak",
+    // A reader gets commits from the state store although some have expired since it has begun.
+    "ExpiryUnchecked",
+    // A page of pieces counts as whole beyond the position up to which its node has folded the log.
+    "FeedPageTrusted",
+    // A queue is emptied, and does not note which events it has lost.
+    "QueueForgetsLoss",
+    // A reader gets the events of its queue that it has got before.
+    "QueueRepeats",
+    // A reader gets the next page of its snapshot without the commits before it.
+    "PageSkipsCommits",
+    // A reader gets a commit for a key whose page is still to come.
+    "CommitBeforeItsPage",
+    // The cursor of another table is taken.
+    "ForeignCursorTaken",
+];

@@ -2,6 +2,7 @@
 //! the answers.
 
 mod features;
+mod feeds;
 mod greed;
 mod lagging;
 mod outside;
@@ -39,12 +40,13 @@ use super::store::{Connections, Database};
 use super::workers::Workers;
 use crate::check::Judge;
 use crate::check::external::ExternalLedger;
+use crate::check::feeds::FeedLedger;
 use crate::check::functions::{Ledger, Task, decode};
 use crate::check::log::History;
 use crate::check::schedule::BEAT;
 use crate::host::CLUSTER;
 use crate::host::engine::{EngineProcess, EngineTrouble, Work};
-use crate::plan::{Feature, Plan, Scenario};
+use crate::plan::{Clocks, Feature, Plan, Scenario};
 use crate::random::{Concern, Random};
 use crate::shared::Shared;
 use crate::time::{MILLI, SECOND};
@@ -137,6 +139,8 @@ pub(crate) struct FunctionWork {
     /// The runs of orders and puts that were cancelled, or whose promises were resolved.
     nudged: RefCell<BTreeSet<(InstanceId, usize)>>,
     left_outside: RefCell<outside::Left>,
+    feeds: RefCell<FeedLedger>,
+    readers: RefCell<feeds::Readers>,
     /// The last process of each engine, by the number of the engine.
     engines: RefCell<BTreeMap<usize, Weak<Engine>>>,
     /// Whether an engine has deployed all programs.
@@ -173,6 +177,9 @@ impl FunctionWork {
         let ledger = Ledger::new(shared.clone(), judge.clone(), keep_ns, BANK);
         let is_bank_stored = Random::new(seed, Concern::Store, 1).chance(BANK_STORED_CHANCE);
         let external = ExternalLedger::new(programs::exported_tables(is_bank_stored));
+        let with_feeds =
+            if plan.features.contains(&Feature::Feeds) { &feeds::TABLES[..] } else { &[] };
+        let feeds = FeedLedger::new(with_feeds, plan.clocks == Clocks::Right);
 
         Rc::new(Self {
             seed,
@@ -187,6 +194,8 @@ impl FunctionWork {
             accepted: RefCell::default(),
             nudged: RefCell::default(),
             left_outside: RefCell::default(),
+            feeds: RefCell::new(feeds),
+            readers: RefCell::default(),
             engines: RefCell::default(),
             is_deployed: Cell::new(false),
             is_stopped: Cell::new(false),
@@ -711,6 +720,7 @@ impl Work for FunctionWork {
             history.apply(last_applied.replace(Some(record.seq())), &record);
             if is_new {
                 work.ledger.borrow_mut().judge_record(&record);
+                work.judge_feed(work.feeds.borrow_mut().judge_record(&record));
                 work.database.judge_record(&record, history.safe_point());
             }
         });

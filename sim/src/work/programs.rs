@@ -333,6 +333,18 @@ pub(super) fn with_second_store() -> DeployBinary {
     application(DEFAULT_NAMESPACE, Protocol::Auto, manifest, second_store::NAME)
 }
 
+/// The application that declares feeds, with their times in seconds.
+pub(super) fn with_feeds(of_fed_s: u64, of_shared_s: Option<u64>) -> DeployBinary {
+    let table =
+        |name, feed_s| serde_json::json!({"name": name, "transactional": true, "feed_s": feed_s});
+    let tables = Vec::from_iter(
+        of_shared_s.map(|it| table(SHARED, it)).into_iter().chain([table("fed", of_fed_s)]),
+    );
+    let manifest =
+        serde_json::json!({"functions": [{"name": "unused"}], "tables": tables}).to_string();
+    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest, &format!("feeds for {of_fed_s} s"))
+}
+
 /// The application with queues.
 pub(super) fn with_queues(salt: &str) -> DeployBinary {
     let queue = |name, at_once| serde_json::json!({"name": name, "by": "/0", "at_once": at_once});

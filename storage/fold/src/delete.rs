@@ -12,7 +12,7 @@ use crate::binaries::{Binaries, Verdict};
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue, StampedNote};
-use crate::{DeletedCounts, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
+use crate::{DeletedCounts, Feeds, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
 
 /// The most notes of one kind that one task handles. The limit keeps tasks short, because other writes to the
 /// state store wait for them.
@@ -53,13 +53,18 @@ pub struct Delete {
 }
 
 impl Delete {
-    pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
+    pub(crate) fn run<S: StoreContents>(
+        self,
+        store: &S,
+        feeds: &Feeds,
+    ) -> Result<Outcome, S::Error> {
         let (mut writes, mut result_bytes) = (Writes::new(), 0);
         let mut has_more = self.delete_bases(store, &mut writes)?;
         has_more |= self.delete_results(store, &mut writes, &mut result_bytes)?;
         has_more |= self.delete_unnamed(store, &mut writes)?;
         has_more |= self.delete_tombstones(store, &mut writes)?;
         has_more |= self.delete_needs(store, &mut writes)?;
+        has_more |= feeds.delete_expired(store, &mut writes)?;
 
         let mut counts = DeletedCounts::default();
         for (key, _) in writes.iter().filter(|(_, value)| value.is_none()) {

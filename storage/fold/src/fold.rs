@@ -14,7 +14,7 @@ use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue, StampedNote, short_until};
-use crate::{Outcome, Partition, StoreContents, TaskResult, Writes};
+use crate::{Feeds, Outcome, Partition, StoreContents, TaskResult, Writes};
 
 /// A task that folds records.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,6 +49,7 @@ pub struct Slice {
     records: Vec<Bytes>,
     partition: Partition,
     retention: Retention,
+    feeds: Feeds,
 }
 
 /// The effects of the records in one slice, for each part.
@@ -65,6 +66,8 @@ struct Contents {
     writes: Vec<(Key, Vec<u8>)>,
     /// The Inits and Finishes in the order of the log.
     roots: Vec<RootRecord>,
+    /// The pieces of commits for feeds, each as the key and the value of a base.
+    pieces: Vec<(Key, Vec<u8>)>,
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that a deployment names as unused.
     deletion_candidates: BTreeSet<Key>,
@@ -114,14 +117,16 @@ impl Fold {
     pub(crate) fn divide<E>(
         mut self,
         partition: Partition,
+        feeds: Feeds,
         decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
     ) -> Result<Vec<FoldShare>, E> {
         let (records, retention) = (std::mem::take(&mut self.records), self.retention);
         let first = records.iter().flat_map(|part| Records::again(part)).flatten().next();
         let first = first.map_or(self.upto, |record| record.seq());
         let slices = records.chunks(records.len().div_ceil(partition.parts()).max(1));
-        let slices = slices.map(|some| Slice { records: some.to_vec(), partition, retention });
-        let decoded = decode(slices.collect())?;
+        let feeds = if broken!(FeedOpensAfterFold) { feeds } else { feeds.after(&records) };
+        let slice = |records| Slice { records, partition, retention, feeds: feeds.clone() };
+        let decoded = decode(slices.map(|some| slice(some.to_vec())).collect())?;
 
         let latest_ns = decoded.iter().map(|slice| slice.latest_ns).max().unwrap_or(0);
         let share = |_| FoldShare { fold: self.clone(), slices: Vec::new(), first, latest_ns };
@@ -137,11 +142,11 @@ impl Slice {
     /// Decodes the records.
     #[must_use]
     pub fn decode(self) -> DecodedSlice {
-        let Self { records, partition, retention } = self;
+        let Self { records, partition, retention, feeds } = self;
         let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
         let mut decoded = DecodedSlice { partition, parts, latest_ns: 0 };
         for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
-            decoded.add(&record, &retention);
+            decoded.add(&record, &retention, &feeds);
             decoded.latest_ns = decoded.latest_ns.max(record.time_ns());
         }
         decoded
@@ -173,6 +178,7 @@ impl FoldShare {
         changes.write_deployments(store, &contents.deployments)?;
 
         let Changes { mut writes, unnamed, first_expiry_ns, .. } = changes;
+        writes.extend(contents.pieces.into_iter().map(|(key, base)| (key, Some(base))));
         for key in &unnamed {
             add_note(&mut writes, key::note(Kind::UnnamedNote, upto.0, key));
         }
@@ -209,6 +215,7 @@ impl Contents {
     fn followed_by(mut self, next: Self) -> Self {
         self.writes.extend(next.writes);
         self.roots.extend(next.roots);
+        self.pieces.extend(next.pieces);
         self.deployments.extend(next.deployments);
         self.deletion_candidates.extend(next.deletion_candidates);
         self.needs.extend(next.needs);
@@ -227,7 +234,7 @@ impl DecodedSlice {
 
     /// Adds a record. Clients of the log may also append records that no protocol has written. These are
     /// ignored.
-    fn add(&mut self, record: &RecordRef<'_>, retention: &Retention) {
+    fn add(&mut self, record: &RecordRef<'_>, retention: &Retention, feeds: &Feeds) {
         if record.kind() != RecordKind::Data {
             return;
         }
@@ -252,19 +259,12 @@ impl DecodedSlice {
             self.part_of(&key).deletion_candidates.insert(key);
         });
 
-        // The tags of writes are in their order, so each search goes on where the last one has ended.
-        let mut later_tags = record.tags();
-        for (object, value) in entry.writes() {
-            let tag = object.tag();
-            let is_next = later_tags.any(|found| found.tag() == tag);
-            if !is_next {
-                later_tags = record.tags();
-            }
-            if is_next || later_tags.any(|found| found.tag() == tag) {
-                let key = key::base(ObjectKey { table: &object.table, key: &object.key });
-                self.part_of(&key).writes.push((key, Base::of(seq, value).encode()));
-            }
+        let mut is_tagged = record.tag_finder();
+        for (object, value) in entry.writes().filter(|(object, _)| is_tagged(object.tag())) {
+            let key = key::base(ObjectKey { table: &object.table, key: &object.key });
+            self.part_of(&key).writes.push((key, Base::of(seq, value).encode()));
         }
+        feeds.pieces_of(record, &entry, |key, base| self.part_of(&key).pieces.push((key, base)));
 
         if has_tag(tag::intent()) && !broken!(ResultForgotten) {
             // A Finish may free the idempotency key of its root.

@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use halfmoon_wire::payload::StoredValue;
-use halfmoon_wire::{InstanceId, ObjectKey, ValueId};
+use halfmoon_wire::{InstanceId, ObjectKey, SeqNum, ValueId, feed};
 
 /// A key of the state store.
 pub type Key = Arc<[u8]>;
@@ -101,6 +101,12 @@ pub fn cell(object: ObjectKey<'_>) -> Key {
 #[must_use]
 pub fn base(object: ObjectKey<'_>) -> Key {
     of_object(Kind::Base, object).into()
+}
+
+/// The key of a piece of a commit in the feed of a table.
+#[must_use]
+pub fn piece(table: &str, seq: SeqNum, number: u8) -> Key {
+    base(ObjectKey { table: feed::CHANGES, key: &feed::piece_key(table, seq, number) })
 }
 
 /// The key of a stored value of an object.

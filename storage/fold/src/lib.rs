@@ -34,10 +34,15 @@
 //!   base is written unread if its position is after [`Fold::ahead_upto`], and the store has no stored value
 //!   of its table. If such a value comes late, the sweep finds it. Likewise, a result is written unread if
 //!   its root began after all that the store can have, and no result has a note.
-//! - F7. A store may have several *parts*, of which each keeps or loses its last writes alone. All keys that
-//!   one decision reads or writes are in one part ([`Partition`]). So F1 to F6 hold for each part by itself.
+//! - F7. A store may have several *parts*, of which each keeps or loses its last writes alone. But for F9,
+//!   all keys that one decision reads or writes are in one part ([`Partition`]). So F1 to F6 hold for each
+//!   part alone.
 //! - F8. A *short* result has no note, and no task deletes it ([`lapses_at`]). It *lapses*: the store drops
 //!   it when a [`Delete`] has reached its time.
+//! - F9. A fold keeps each commit of a table that is after the beginning of the table's feed. It takes that
+//!   beginning from the newest write of the feed that the store or its records have ([`Feeds`]), and a
+//!   [`Delete`] removes the commits up to there. The beginning never falls. So whatever a member has copied,
+//!   or lost in a crash, it has all commits from the true beginning up to where it has folded.
 //!
 //! The formats of keys and values are in `docs/formats/state.md`.
 
@@ -45,6 +50,7 @@
 
 mod binaries;
 mod delete;
+mod feeds;
 mod fold;
 pub mod key;
 mod packed;
@@ -54,6 +60,7 @@ mod task;
 mod value;
 
 pub use delete::{Delete, is_named};
+pub use feeds::Feeds;
 pub use fold::{DecodedSlice, Fold, Slice};
 pub use key::Key;
 pub use packed::Names;

@@ -7,7 +7,7 @@ use halfmoon_wire::SeqNum;
 
 use crate::fold::FoldShare;
 use crate::key::Key;
-use crate::{Base, DecodedSlice, Delete, Fold, Partition, Slice, Sweep, lapses_at};
+use crate::{Base, DecodedSlice, Delete, Feeds, Fold, Partition, Slice, Sweep, lapses_at};
 
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
@@ -73,7 +73,7 @@ pub struct Share(Work);
 
 enum Work {
     Fold(FoldShare),
-    Delete(Delete),
+    Delete(Delete, Feeds),
     Sweep(Sweep),
 }
 
@@ -147,14 +147,15 @@ pub struct DeletedCounts {
 impl Task {
     /// Decides what to change in a store of one part with these contents.
     pub fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        self.divide(Partition::ONE).remove(0).run(store)
+        self.divide(Partition::ONE, Feeds::read(store)?).remove(0).run(store)
     }
 
-    /// Returns the share of each part. [`TaskResult::join`] combines their results.
+    /// Returns the share of each part. [`TaskResult::join`] combines their results. `feeds` are those
+    /// of the whole store.
     #[must_use]
-    pub fn divide(self, partition: Partition) -> Vec<Share> {
+    pub fn divide(self, partition: Partition, feeds: Feeds) -> Vec<Share> {
         let decode = |slices: Vec<_>| Ok(slices.into_iter().map(Slice::decode).collect());
-        let Ok(shares) = self.divide_with::<Infallible>(partition, decode);
+        let Ok(shares) = self.divide_with::<Infallible>(partition, feeds, decode);
         shares
     }
 
@@ -163,14 +164,18 @@ impl Task {
     pub fn divide_with<E>(
         self,
         partition: Partition,
+        feeds: Feeds,
         decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
     ) -> Result<Vec<Share>, E> {
         let parts = 0..partition.parts();
         Ok(match self {
             Self::Fold(fold) => {
-                fold.divide(partition, decode)?.into_iter().map(Work::Fold).map(Share).collect()
+                let shares = fold.divide(partition, feeds, decode)?;
+                shares.into_iter().map(Work::Fold).map(Share).collect()
             }
-            Self::Delete(delete) => parts.map(|_| Share(Work::Delete(delete.clone()))).collect(),
+            Self::Delete(delete) => {
+                parts.map(|_| Share(Work::Delete(delete.clone(), feeds.clone()))).collect()
+            }
             Self::Sweep(sweep) => parts.map(|_| Share(Work::Sweep(sweep.clone()))).collect(),
         })
     }
@@ -219,10 +224,10 @@ impl TaskResult {
 impl Share {
     /// Decides what to change in the part, which has these contents.
     pub fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let may_delete = matches!(self.0, Work::Delete(_));
+        let may_delete = matches!(self.0, Work::Delete(..));
         let outcome = match self.0 {
             Work::Fold(fold) => fold.run(store),
-            Work::Delete(delete) => delete.run(store),
+            Work::Delete(delete, feeds) => delete.run(store, &feeds),
             Work::Sweep(sweep) => sweep.run(store),
         }?;
 

@@ -2,6 +2,8 @@
 //! divided into folds, even if records are folded twice.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
+#[path = "model/feeds.rs"]
+mod feeds;
 #[path = "model/short.rs"]
 mod short;
 
@@ -13,8 +15,8 @@ use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{
-    Base, BaseValue, Delete, Fold, Key, Outcome, Partition, SHORT_BELOW_BYTES, StoreContents,
-    Sweep, Task, TaskResult,
+    Base, BaseValue, Delete, Feeds, Fold, Key, Outcome, Partition, SHORT_BELOW_BYTES,
+    StoreContents, Sweep, Task, TaskResult,
 };
 use halfmoon_wire::patch::{Basis, Patch, Patched};
 use halfmoon_wire::payload::{
@@ -110,7 +112,8 @@ impl Store {
     fn run(&mut self, task: Task) -> TaskResult {
         let partition = Partition::new(3).unwrap();
         let (mut writes, mut results) = (BTreeMap::new(), Vec::new());
-        for (index, share) in task.divide(partition).into_iter().enumerate() {
+        let Ok(feeds) = Feeds::read(self);
+        for (index, share) in task.divide(partition, feeds).into_iter().enumerate() {
             let mut part = self.clone();
             part.0.retain(|key, _| partition.part_of(key) == index);
             let Ok(Outcome { writes: own, result }) = share.run(&part);

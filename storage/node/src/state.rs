@@ -524,6 +524,7 @@ impl<F: Clone> State<F> {
             | StateRequest::GetBases { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
             | StateRequest::ListRange { min_folded, .. }
+            | StateRequest::ListPieces { min_folded, .. }
             | StateRequest::ListResults { min_folded, .. }
                 if !self.has_folded(min_folded) =>
             {
@@ -556,6 +557,9 @@ impl<F: Clone> State<F> {
             }
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
             StateRequest::ListRange { from, end, .. } => self.list_range(id, from, end, lanes),
+            StateRequest::ListPieces { table, from, count, .. } => {
+                self.list_pieces(id, (table, from), count, lanes);
+            }
             StateRequest::ListCells { from, end } => self.list_cells(id, from, end, lanes),
             StateRequest::ListResults { after, .. } => self.list_results(id, after, lanes),
             // The role handles requests for views and comparisons, because they depend on the log.

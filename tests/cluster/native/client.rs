@@ -10,7 +10,7 @@ use rustix::process::{Signal, kill_process};
 
 use super::manual::blocks;
 use super::{STRICT, has_programs, in_tree, install, succeed};
-use crate::support::{Dev, Scratch, example, halfmoon, process_of, text};
+use crate::support::{Dev, HALFMOON, Scratch, example, halfmoon, process_of, text};
 
 const NODES: &str = "storage-1 storage-2 storage-3 sequencer-10 sequencer-11 engine-21 engine-22";
 const ENGINES: [NodeId; 2] = [NodeId(21), NodeId(22)];
@@ -76,4 +76,28 @@ fn calls_from_c_and_cpp_count_once_over_tls_while_their_engine_dies() {
     let line = BufReader::new(wrapper.stdout.take().unwrap()).lines().next();
     kill_process(process_of(&store, Role::Engine, ENGINES[0]), Signal::KILL).unwrap();
     assert!(wrapper.wait().unwrap().success() && line.is_some());
+}
+
+#[test]
+fn the_metering_service_does_what_its_page_says() {
+    if !has_programs("the metering service", &["c++", "pkg-config"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    install(&scratch.path("usr"));
+    let dev = Dev::start(&scratch.path("data"));
+    for source in ["app.cpp", "gateway.cpp"] {
+        fs::copy(in_tree("examples/metering").join(source), scratch.path(source)).unwrap();
+    }
+    let page = fs::read_to_string(in_tree("examples/metering/README.md")).unwrap();
+    let commands = blocks(&page, "sh").remove(0).1.replace("localhost:8080", &dev.server());
+    let commands = commands.replace("-O2", &format!("-s {}", STRICT.join(" ")));
+
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("halfmoon() {{ {:?} \"$@\"; }}\n{commands}", *HALFMOON)]);
+    shell.env("PKG_CONFIG_PATH", "usr/lib/pkgconfig").env("HALFMOON_SERVER", dev.server());
+    let output = shell.current_dir(scratch.path("")).output().unwrap();
+    let printed = text(&output.stdout);
+    assert!(printed.contains("\n800 served, 200 refused\n"), "{printed}{}", text(&output.stderr));
+    assert!(printed.ends_with("\n  put ada\t0\n  put bob\t375\n"), "{printed}");
 }

@@ -48,8 +48,12 @@ impl Gateways {
     }
 
     pub(crate) fn spreading(&self) -> Spreading {
-        let client = Client::of_servers(self.addresses.iter().map(|address| (*address).into()));
-        Spreading { client: client.spread(), runtime: runtime() }
+        Spreading { client: self.client(), runtime: runtime() }
+    }
+
+    /// A client that spreads its requests over the gateways.
+    pub(crate) fn client(&self) -> Client {
+        Client::of_servers(self.addresses.iter().map(|address| (*address).into())).spread()
     }
 
     fn next(&self) -> SocketAddr {
@@ -121,7 +125,7 @@ fn limited(call: Request<Outcome>, within: Duration) -> Request<Outcome> {
     call.deadline(within - DEADLINE_MARGIN).timeout(within)
 }
 
-fn block_on<T>(request: impl Future<Output = T>) -> T {
+pub(crate) fn block_on<T>(request: impl Future<Output = T>) -> T {
     runtime().block_on(request)
 }
 

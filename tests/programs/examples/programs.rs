@@ -9,7 +9,7 @@ use halfmoon::{
     App, AsyncCtx, Ctx, Error, Function, Order, Prefer, Protocol, Refusal, Result, Txn, Value,
 };
 use halfmoon_programs::{
-    Access, Action, Books, End, KEYS, Object, Op, Program, Report, Stamp, Table, WAITS,
+    Access, Action, Books, End, KEYS, NUMBERS, Object, Op, Program, Report, Stamp, Table, WAITS,
 };
 
 /// The bytes of a range that [`Action::Amend`] writes. Some take a buffer, and the last one may not.
@@ -457,7 +457,28 @@ fn serve_only_at(address: &str) -> ! {
     halfmoon::serve(app.function("count", halfmoon::json(count)))
 }
 
+/// Serves a program that gives two tables feeds.
+fn serve_feeds(keep: Duration) -> ! {
+    // A counter takes each number once, and only after the one before.
+    let next_number = |ctx: &mut Ctx, (counter, number): (u64, u64)| {
+        let key = counter.to_string();
+        ctx.transaction(|txn| {
+            let old = txn
+                .read(NUMBERS, &key)?
+                .map_or(Ok(0), |old| serde_json::from_slice::<u64>(&old))?;
+            if old + 1 == number { txn.write(NUMBERS, &key, number.to_string()) } else { Ok(()) }
+        })
+    };
+    let tables =
+        [NUMBERS, Table::Transactional.name()].map(|it| halfmoon::Table::new(it).feed(keep));
+    let app = tables.into_iter().fold(App::new(), App::table);
+    halfmoon::serve(app.function("next_number", halfmoon::json(next_number)))
+}
+
 fn main() {
+    if let Ok(Ok(keep_s)) = std::env::var(halfmoon_programs::FEEDS_S).map(|it| it.parse()) {
+        serve_feeds(Duration::from_secs(keep_s));
+    }
     if let Ok(address) = std::env::var(halfmoon_programs::ONLY_AT) {
         serve_only_at(&address);
     }

@@ -22,6 +22,12 @@ pub static WAITS: [u8; 24] = *b"the programs may wait: 1";
 /// function, `count`.
 pub const ONLY_AT: &str = "ONLY_AT";
 
+/// If this variable has a number of seconds, the function binary only declares feeds with that time, and has
+/// one function, `next_number`.
+pub const FEEDS_S: &str = "FEEDS_S";
+/// The table of that function.
+pub const NUMBERS: &str = "numbers";
+
 /// The number of a client's objects in each table. They are few, so that programs read what others wrote.
 pub const KEYS: u8 = 6;
 

@@ -9,6 +9,7 @@ mod append;
 pub mod broken;
 mod checksum;
 mod codec;
+pub mod feed;
 pub mod health;
 mod hello;
 mod ids;

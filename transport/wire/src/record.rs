@@ -288,11 +288,25 @@ impl<'a> RecordRef<'a> {
     }
 
     /// The record's tags, and its place in each.
-    pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPlace> + Clone + use<'a> {
+    pub fn tags(
+        &self,
+    ) -> impl ExactSizeIterator<Item = TagPlace> + DoubleEndedIterator + Clone + use<'a> {
         let end = RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPlace>();
         let (tags, _) =
             self.bytes[RECORD_HEADER_BYTES..end].as_chunks::<{ size_of::<TagPlace>() }>();
         tags.iter().map(|tag| bytemuck::pod_read_unaligned(tag))
+    }
+
+    /// Tells whether the record has a tag. The tags of writes are in their order, so each search goes on
+    /// where the last one has ended.
+    pub fn tag_finder(&self) -> impl FnMut(Tag) -> bool + use<'a> {
+        let (all, mut later) = (self.tags(), self.tags());
+        move |tag| {
+            later.any(|found| found.tag() == tag) || {
+                later = all.clone();
+                later.any(|found| found.tag() == tag)
+            }
+        }
     }
 
     /// The payload.

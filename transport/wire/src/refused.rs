@@ -33,7 +33,8 @@ pub enum Refused {
     /// The writes of a transaction do not fit into one record.
     #[error(
         "the writes of a transaction may take {TXN_WRITES_MAX_BYTES} bytes: each takes its key, up to 2 KiB \
-         of its value, and 21 bytes, or 59 in a watched table"
+         of its value, and 21 bytes, or 59 in a watched table. In a table with a feed, a value of 2 to \
+         32 KiB takes its length and 1 KiB"
     )]
     WritesTooLong,
     /// A transaction wants to go beyond the [`narrow`] limits, which hold for its call.

@@ -212,6 +212,19 @@ pub enum StateRequest<'a> {
         /// The range ends before this key.
         end: &'a [u8],
     },
+    /// Reads pieces of the [feed](crate::feed) of a table, in their order. The answer is a
+    /// [`StateReply::Page`] with their keys and values. It has all pieces only up to its `folded`. Since
+    /// version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    ListPieces {
+        /// The full name of the table.
+        table: &'a str,
+        /// The position and the number of the first piece.
+        from: (SeqNum, u8),
+        /// The most pieces.
+        count: u32,
+        /// The node answers only if it has folded the log up to here.
+        min_folded: SeqNum,
+    },
     /// Lists the roots of which a result is kept, in the order of their ids. The answer is a
     /// [`StateReply::Page`] whose keys are these ids, in big-endian.
     ListResults {
@@ -609,12 +622,8 @@ impl<'a> StateRequest<'a> {
             Self::PutBinary { hash, total, offset, at, bytes } => {
                 out.u8(5).raw(&hash).u64(total).u64(offset).seq(at).bytes(bytes);
             }
-            Self::GetBinary { hash, offset } => {
-                out.u8(6).raw(&hash).u64(offset);
-            }
-            Self::Scan { after, offset } => {
-                out.u8(8).bytes(after).u32(offset);
-            }
+            Self::GetBinary { hash, offset } => _ = out.u8(6).raw(&hash).u64(offset),
+            Self::Scan { after, offset } => _ = out.u8(8).bytes(after).u32(offset),
             Self::ScanUnless { after, count, digest } => {
                 out.u8(19).bytes(after).u32(count).raw(&digest);
             }
@@ -634,6 +643,9 @@ impl<'a> StateRequest<'a> {
             Self::ListRange { from, end, min_folded } => {
                 from.encode(out.u8(17));
                 out.bytes(end).seq(min_folded);
+            }
+            Self::ListPieces { table, from: (seq, number), count, min_folded } => {
+                out.u8(22).text(table).seq(seq).u8(number).u32(count).seq(min_folded);
             }
             Self::ListCells { from, end } => {
                 from.encode(out.u8(18));
@@ -675,6 +687,12 @@ impl<'a> StateRequest<'a> {
                 crate::many::decode_keys(keys)?;
                 Self::GetBases { table, keys, min_folded: reader.seq()?, cursor: reader.seq()? }
             }
+            22 => Self::ListPieces {
+                table: reader.text(TABLE_NAME_MAX_BYTES)?,
+                from: (reader.seq()?, reader.u8()?),
+                count: reader.u32()?,
+                min_folded: reader.seq()?,
+            },
             11 => Self::View { from: reader.seq()? },
             16 => Self::Compare {
                 after: reader.bytes(STORED_KEY_MAX_BYTES)?,

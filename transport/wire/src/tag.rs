@@ -28,6 +28,7 @@ enum Kind {
     Queue = 16,
     NewKeys = 17,
     Turn = 18,
+    Feeds = 19,
 }
 
 fn hash(kind: Kind, name: &[u8]) -> Tag {
@@ -127,6 +128,12 @@ pub fn new_keys() -> Tag {
 #[must_use]
 pub fn waits() -> Tag {
     hash(Kind::Waits, b"")
+}
+
+/// The last tag of all records that open, close or shorten a [feed](crate::feed).
+#[must_use]
+pub fn feeds() -> Tag {
+    hash(Kind::Feeds, b"")
 }
 
 /// The tag of deployments. These say which functions and tables exist, and in which version.

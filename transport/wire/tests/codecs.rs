@@ -82,10 +82,10 @@ fn samples() -> Vec<Message<'static>> {
     let start = |epoch, first| EpochStart { epoch: Epoch(epoch), first: SeqNum(first) };
     let history = vec![start(1, 1), start(4, 9)];
 
-    let mut samples =
-        [read_samples(), state_samples(), bases_samples(), refill_samples(), vec![range_sample()]]
-            .concat();
+    let mut samples = [read_samples(), state_samples(), bases_samples(), refill_samples()].concat();
     samples.extend([
+        range_sample(),
+        pieces_sample(),
         Message::Append {
             epoch: Epoch(2),
             append: Append {
@@ -308,6 +308,13 @@ fn bases_samples() -> Vec<Message<'static>> {
             ShortBase::Present(SeqNum(4), Some(b"v")),
         ])),
     ]
+}
+
+/// The request for the pieces of a feed.
+fn pieces_sample() -> Message<'static> {
+    let (from, min_folded) = ((SeqNum(4), 1), SeqNum(3));
+    let request = StateRequest::ListPieces { table: "a/t", from, count: 5, min_folded };
+    Message::State { token: 1, epoch: Epoch(2), request }
 }
 
 /// The request for the keys of suspended roots.

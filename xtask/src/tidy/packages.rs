@@ -74,7 +74,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-crash", Unsafe { files: 3 }, &[]),
     package("halfmoon", Impure, &["halfmoon-api", "halfmoon-channel", "halfmoon-crash"]),
     package("halfmoon-c", Unsafe { files: 7 }, &["halfmoon", "halfmoon-channel", "halfmoon-crash"]),
-    package("halfmoon-c-client", Unsafe { files: 2 }, &["halfmoon-api"]),
+    package("halfmoon-c-client", Unsafe { files: 3 }, &["halfmoon-api"]),
     package("halfmoon-connections", Impure, &[]),
     package("halfmoon-postgres", Impure, &["halfmoon", "halfmoon-connections"]),
     node("halfmoon-sequencer", &["halfmoon-order"]),
@@ -113,6 +113,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-api",
         ],
     ),
+    package("halfmoon-feeds", Impure, &["halfmoon-wire", "halfmoon-api", "halfmoon-roots"]),
     package("halfmoon-sandbox", Unsafe { files: 1 }, &[]),
     package(
         "halfmoon-workers",
@@ -135,6 +136,7 @@ const PACKAGES: &[Package] = &[
         &[
             "halfmoon-api",
             "halfmoon-channel",
+            "halfmoon-feeds",
             "halfmoon-host",
             "halfmoon-meta",
             "halfmoon-protocol",
@@ -206,6 +208,7 @@ const PACKAGES: &[Package] = &[
                 "halfmoon-registry",
                 "halfmoon-host",
                 "halfmoon-roots",
+                "halfmoon-feeds",
             ],
         )
     },

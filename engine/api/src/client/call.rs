@@ -1,5 +1,6 @@
 //! Calls a function until the call has ended.
 
+use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -19,10 +20,15 @@ const PAUSE_FIRST: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 impl Client {
-    /// Sets the namespace in which [`Client::call`] looks for a function whose name has none.
+    /// Sets the namespace in which [`Client::call`] and [`Client::changes`] look for a name that has none.
     #[must_use]
     pub fn namespace(self, namespace: &str) -> Self {
         Self { namespace: Some(namespace.to_owned()), ..self }
+    }
+
+    pub(super) fn in_namespace<'a>(&self, name: &'a str) -> Cow<'a, str> {
+        let namespace = self.namespace.as_ref().filter(|_| !name.contains(['.', '/']));
+        namespace.map_or(name.into(), |namespace| format!("{namespace}.{name}").into())
     }
 
     /// Calls a function once, and waits for its result for as long as the call takes. The request is sent
@@ -51,11 +57,7 @@ impl Client {
         input: impl Into<Bytes>,
         within: Duration,
     ) -> Result<Outcome, Error> {
-        let function = match self.namespace.as_ref().filter(|_| !function.contains('.')) {
-            Some(namespace) => &format!("{namespace}.{function}"),
-            None => function,
-        };
-        let mut request = Request::invoke(function, input).key(key);
+        let mut request = Request::invoke(&self.in_namespace(function), input).key(key);
 
         let (mut retries, mut may_have_begun, mut id) = (Retries::new(within), false, None);
         loop {
@@ -87,7 +89,7 @@ impl Client {
 }
 
 /// The pauses between the requests for one call, and when they end.
-struct Retries {
+pub(super) struct Retries {
     pause: Duration,
     failing_since: Option<Instant>,
     began: Instant,
@@ -97,7 +99,7 @@ struct Retries {
 }
 
 impl Retries {
-    fn new(within: Duration) -> Self {
+    pub(super) fn new(within: Duration) -> Self {
         Self {
             pause: PAUSE_FIRST,
             failing_since: None,
@@ -128,7 +130,7 @@ impl Retries {
     }
 
     /// Returns `false` at once if there is no point in a further request.
-    async fn after_failure(&mut self, failure: &Failure) -> bool {
+    pub(super) async fn after_failure(&mut self, failure: &Failure) -> bool {
         let pause = failure.pause(self.next_pause());
         let goes_on = may_pass(&failure.error)
             && pause < self.time_left()

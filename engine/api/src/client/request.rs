@@ -622,7 +622,7 @@ fn document<T: Document>(method: Method, path: String) -> Request<T> {
     Request::new(method, path, is_document::<T>, json)
 }
 
-fn with_query(path: &str, query: &impl Serialize) -> String {
+pub(super) fn with_query(path: &str, query: &impl Serialize) -> String {
     let query = serde_urlencoded::to_string(query).expect("a query has only words and numbers");
     let separator = if path.contains('?') { '&' } else { '?' };
     if query.is_empty() { path.to_owned() } else { format!("{path}{separator}{query}") }

@@ -18,6 +18,7 @@
 //! then be unknown.
 
 mod cases;
+mod feeds;
 mod nginx;
 mod requests;
 mod routes;
@@ -33,6 +34,7 @@ use serde_json::{Value, json};
 use server::{AT_ONCE, Kind, Server, Trouble};
 
 use crate::client::{Resolver, Servers};
+use crate::feeds::ChangesQuery;
 use crate::functions::DeployQuery;
 use crate::invocations::{CancelQuery, ResumeQuery, Selection};
 use crate::objects::Batch;
@@ -276,4 +278,24 @@ fn each_planted_bug_is_found() {
         ("RelayedRefusalIsBelieved", || routes::run("a proxy has tried another engine before")),
         ("ClientKeepsOldAddress", || run("a name moves, and its old address has a page")),
     ]);
+}
+
+#[test]
+fn a_reader_goes_on_after_its_last_event() {
+    fn test() {
+        feeds::run_cases(|address| {
+            let (client, mut lines) = (Client::from(address), Vec::new());
+            let mut feed = client.changes("t", ChangesQuery::default());
+            block_on(async {
+                loop {
+                    match feed.next().await {
+                        Ok(event) => lines.push(format!("{} {}", event.kind, event.cursor)),
+                        Err(error) => return (lines, error.code().unwrap().to_string()),
+                    }
+                }
+            })
+        });
+    }
+    test();
+    broken::assert_found(&[("FeedClientForgetsCursor", test)]);
 }

@@ -33,8 +33,9 @@ use crate::{ErrorAnswer, ErrorCode, header, path};
 const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later releases may add keys, and \
     words such as error codes. A request needs a token only if the cluster has tokens; `x-right` names the \
     right that the token needs. If an engine has an address for administration, its other address takes only \
-    the requests that need the right `invoke` or `resolve`, or none. Any request may have the header \
-    `halfmoon-request-id`. Its answer then has the header `halfmoon-in-reply-to: ID; status=200; length=17`, \
+    the requests that need the right `invoke` or `resolve`, or none; with tokens, also cancels and feeds. \
+    Any request may have the header `halfmoon-request-id`. \
+    Its answer then has the header `halfmoon-in-reply-to: ID; status=200; length=17`, \
     which tells it from a proxy's answer. A request that changes something is refused if it has a parameter \
     or a body that this document does not name. Only a webhook takes any.";
 
@@ -411,6 +412,20 @@ fn add_objects(document: &mut Document) {
         .answer::<Page>(200, "A page of objects.")
         .errors(&[ErrorCode::SnapshotGone])
         .add();
+    let event = document.reference::<crate::feeds::Event>()["application/json"].clone();
+    let about = "Server-sent events. Each has this JSON as its `data`, and its cursor as its `id`. \
+        An event of the type `error` has the body of an error, and is the last one.";
+    of_table(document.request(
+        ("get", path::TABLE_CHANGES),
+        "changes",
+        "deploy or read",
+        "Read a feed",
+    ))
+    .query::<crate::feeds::ChangesQuery>()
+    .header("last-event-id", "The cursor, in place of `after`.", &json!({ "type": "string" }))
+    .answer_with(200, &json!({ "description": about, "content": { "text/event-stream": event } }))
+    .errors(&[TableRefused, ErrorCode::CursorGone, Overloaded])
+    .add();
     of_table(document.request(
         ("get", path::TABLE_SIZE),
         "size",

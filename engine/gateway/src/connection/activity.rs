@@ -25,6 +25,8 @@ pub(super) enum Phase {
     Waiting,
     /// The client receives an answer.
     Answering,
+    /// The client receives an answer that has pauses, and no end.
+    Feeding,
     /// The client sends data that is thrown away.
     Discarding,
     /// The client speaks HTTP/2, so its [`Streams`] say what it does.
@@ -99,9 +101,14 @@ impl Activity {
         match state.phase {
             Phase::Idle | Phase::Discarding => Some(state.since),
             Phase::Waiting if !state.has_unread_body => None,
+            Phase::Feeding if state.is_flushed => None,
             Phase::Streams if state.streams.slow < state.streams.open => None,
             Phase::Streams if state.is_flushed => Some(state.streams.since),
-            Phase::ReceivingHead | Phase::Waiting | Phase::Answering | Phase::Streams => {
+            Phase::ReceivingHead
+            | Phase::Waiting
+            | Phase::Answering
+            | Phase::Feeding
+            | Phase::Streams => {
                 Some(state.since + SLOW_AFTER).filter(|slow_since| *slow_since <= Instant::now())
             }
         }
@@ -147,10 +154,10 @@ impl Activity {
             }
             Phase::Answering => limits.stall,
             Phase::Discarding => DISCARD_TIMEOUT,
-            Phase::Streams if !state.is_flushed => limits.stall,
+            Phase::Feeding | Phase::Streams if !state.is_flushed => limits.stall,
             Phase::Streams if state.streams.open == 0 => return state.streams.since + limits.idle,
-            // Open streams check themselves.
-            Phase::Streams => return Instant::now() + limits.idle.max(SLOW_AFTER),
+            // Open streams check themselves. The heartbeats of a feed find out whether its client has gone.
+            Phase::Feeding | Phase::Streams => return Instant::now() + limits.idle.max(SLOW_AFTER),
         };
         state.since + time_limit
     }

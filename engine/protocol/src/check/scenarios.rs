@@ -50,6 +50,7 @@ fn tables(order: Order) -> Vec<TableSpec> {
         order,
         transactional,
         checks_writes: false,
+        has_feed: false,
         watched: false,
         is_external: false,
         prefers_space: false,

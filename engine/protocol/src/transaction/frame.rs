@@ -252,6 +252,11 @@ impl<V: Value> Frame<V> {
             <= TXN_HELD_MAX_BYTES + TXN_WRITES_MAX_BYTES / SHORT_MAX_BYTES * INLINE_MAX_BYTES
     }
 
+    /// Whether a feed shows the value that is written to an object.
+    pub(super) fn is_for_feed(&self, object: &Object) -> bool {
+        self.objects.get(object).is_some_and(|used| used.is_for_feed)
+    }
+
     /// Whether a value of this object may take this much memory (T8).
     fn may_hold(&self, object: &Object, len: usize) -> bool {
         let replaced = || self.write_of(object).flatten().map_or(0, Buffered::held_bytes);
@@ -357,14 +362,18 @@ pub(crate) fn admit_write<O: Ops>(
         return Err(Refused::TransactionTooLarge);
     }
 
+    let has_feed = table.has_feed && is_wide;
     let write = Counted {
+        has_feed,
         table: &table.name,
         is_watched: table.watched,
         key_bytes: object.key.len(),
         value_bytes,
     };
     let counted = frame.sums.tally.add(write, before)?;
-    frame.change(object, |used, _| (used.counted, used.written) = (Some(counted), Some(exists)));
+    frame.change(object, |used, _| {
+        (used.counted, used.written, used.is_for_feed) = (Some(counted), Some(exists), has_feed);
+    });
     if table.watched {
         frame.set_write(&wait::mark(object), Some(Whole::Held(attempt.ops.inline(&[]))));
     }

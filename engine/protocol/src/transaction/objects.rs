@@ -20,6 +20,8 @@ pub(super) struct Use<V> {
     pub(super) write: Option<Option<Buffered<V>>>,
     /// What its writes count in the [tally](halfmoon_wire::tally). A mark counts with its object.
     pub(super) counted: Option<usize>,
+    /// Whether its value stays in the record whenever it can, because a feed shows it.
+    pub(super) is_for_feed: bool,
     /// Set if the function has got its value before any write of it: whether it existed.
     pub(super) seen: Option<bool>,
     /// Set if the function has written it: whether it exists since.
@@ -86,6 +88,7 @@ impl<V: Clone> Objects<V> {
             is_read: false,
             write: None,
             counted: None,
+            is_for_feed: false,
             seen: None,
             written: None,
         };

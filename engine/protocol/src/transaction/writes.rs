@@ -43,7 +43,8 @@ pub(super) async fn plan<'a, O: Ops>(
     attempt: &Attempt<O>,
     frame: &'a Frame<O::Value>,
 ) -> ProtocolResult<Plan<'a, O::Value>, O> {
-    let mut inline_max = attempt.ops.inline_max_bytes();
+    let usual_max = attempt.ops.inline_max_bytes();
+    let mut inline_max = usual_max;
     let writes = frame.writes_in_order();
     loop {
         let mut all = Vec::with_capacity(writes.len());
@@ -52,8 +53,10 @@ pub(super) async fn plan<'a, O: Ops>(
                 all.push((object, Planned::Ready(None)));
                 continue;
             };
+            // The tally has counted the whole of a value for a feed.
+            let stays = |len| len <= inline_max || len <= usual_max && frame.is_for_feed(object);
             let planned = match (&written.whole, written.changes.patches()) {
-                (Whole::Held(value), []) if value.len_bytes() > inline_max => Planned::Put(value),
+                (Whole::Held(value), []) if !stays(value.len_bytes()) => Planned::Put(value),
                 (Whole::Held(value), []) => Planned::Ready(Some(Stored::Inline(value.to_vec()))),
                 (Whole::Stored { id, .. }, []) => Planned::Ready(Some(Stored::Large(*id))),
                 _ => Box::pin(attempt.plan_change(frame, (object, written), inline_max))

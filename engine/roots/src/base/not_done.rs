@@ -19,6 +19,9 @@ pub enum NotDone {
          half full, or an engine has failed"
     )]
     SnapshotGone,
+    /// A feed does not have all commits after a cursor. The text says why.
+    #[error("{0}")]
+    CursorGone(String),
     /// The command breaks a rule.
     #[error("{0}")]
     Refused(String),

@@ -97,6 +97,11 @@ impl Stores {
         Rc::clone(link.or_insert_with(|| Rc::new(Link::new(namespace, &claim.store))))
     }
 
+    /// The id of the engine's cluster.
+    pub(crate) const fn cluster(&self) -> u128 {
+        self.parts.cluster
+    }
+
     /// Why the cluster may not use a table now, if there is a reason.
     fn refusal(&self, claim: &Claim) -> Option<StoreError> {
         if claim.owner.cluster != self.parts.cluster && !broken!(RestoredUsesTable) {

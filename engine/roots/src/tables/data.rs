@@ -16,6 +16,7 @@ use self::writes::Existing;
 use super::scans::Scans;
 use crate::base::stores::External;
 use crate::base::{Base, NotDone, tail_lease};
+pub(super) use reads::{get_at, page_at};
 pub use snapshots::Snapshot;
 use snapshots::Snapshots;
 

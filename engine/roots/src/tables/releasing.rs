@@ -340,7 +340,8 @@ fn may_wait_for_safe_point(base: &Base, deploy: &Deploy) -> bool {
 /// Makes the cluster ready for a deployment.
 async fn prepare_for(base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
     if deploy.manifest.needs_safe_defaults() {
-        base.require_version(SAFE_DEFAULTS, "functions have `keep_keys` or `latest_only`").await?;
+        let what = "a program has `keep_keys`, `latest_only` or a `feed`";
+        base.require_version(SAFE_DEFAULTS, what).await?;
     }
     if !base.registry.borrow().rekeyed_by(deploy).is_empty() {
         // The last call may have ended just now.

@@ -48,6 +48,8 @@ pub(super) struct Table {
     pub(super) is_exported: bool,
     /// Whether a write is checked against the call's read.
     pub(super) checks_writes: bool,
+    /// Whether the table has a feed.
+    pub(super) has_feed: bool,
 }
 
 /// The functions that may wait, and the tables on which they may.
@@ -136,7 +138,7 @@ impl Queue {
 
 impl Default for Table {
     fn default() -> Self {
-        Self { is_plain: false, is_exported: false, checks_writes: true }
+        Self { is_plain: false, is_exported: false, checks_writes: true, has_feed: false }
     }
 }
 
@@ -148,6 +150,7 @@ impl Table {
         let logs_writes =
             matches!(declared["protocol"].as_str(), None | Some("auto" | "halfmoon-read"));
         Self {
+            has_feed: declared["feed_s"].as_u64() > Some(0),
             is_plain: declared["transactional"] != true,
             is_exported: declared["store"].is_string() && logs_writes,
             checks_writes: declared["transactional"] == true || !names_protocol,

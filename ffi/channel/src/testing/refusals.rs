@@ -237,10 +237,12 @@ impl FakeEngine {
         value: Option<&[u8]>,
     ) -> Checked {
         let (table, key) = object;
-        let of_deletion = if self.declared_table(table)?.is_exported { DELETION.len() } else { 0 };
+        let declared = self.declared_table(table)?;
+        let of_deletion = if declared.is_exported { DELETION.len() } else { 0 };
         let write = Counted {
             table,
             is_watched: self.declared.is_watched(table) == Some(true),
+            has_feed: declared.has_feed,
             key_bytes: key.len(),
             value_bytes: value.map_or(of_deletion, <[u8]>::len),
         };

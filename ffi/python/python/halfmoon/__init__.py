@@ -37,6 +37,7 @@ from halfmoon._errors import (
     Unreadable,
 )
 from halfmoon._exchanges import CallState
+from halfmoon._feeds import Change, Event
 from halfmoon._queues import Queue
 from halfmoon._types import Changed, Function, Page, Pending, Postgres, Secret, Table, Until
 from halfmoon._webhooks import Request, Response, Webhook
@@ -52,10 +53,12 @@ __all__ = [
     "CallState",
     "CalleeFailed",
     "Cancelled",
+    "Change",
     "Changed",
     "Client",
     "Ctx",
     "Ended",
+    "Event",
     "Fail",
     "Function",
     "InDoubt",

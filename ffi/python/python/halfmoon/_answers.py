@@ -42,7 +42,7 @@ CODES = {
         *("cancelled", "not_parked", "not_failed", "had_effects", "resolved_otherwise"),
         *("deploy_refused", "secret_refused", "table_refused"),
     ),
-    410: ("input_gone", "snapshot_gone"),
+    410: ("input_gone", "snapshot_gone", "cursor_gone"),
     413: ("too_large",),
     415: ("unsupported_encoding",),
     422: ("function_failed", "in_doubt", "key_reused"),

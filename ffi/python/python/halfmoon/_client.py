@@ -1,17 +1,19 @@
-"""Clients that call functions over HTTP. They are pure Python, and need no other package."""
+"""Clients that call functions and read feeds over HTTP. They are pure Python, and need no other package."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import ssl
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
 from halfmoon import _settings
 from halfmoon._exchanges import CallState, Cluster, Exchange, Running
-from halfmoon._http import AsyncConnections, BlockingConnections, Request
+from halfmoon._feeds import Event, Reader, query_of
+from halfmoon._http import AsyncConnections, BlockingConnections, Request, run_blocking
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
 
 Headers = Mapping[str, str] | None
@@ -154,6 +156,28 @@ class Client(Settings):
         """Gives a promise its value. Raises `ApiError` if it has another one."""
         self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
 
+    def changes(
+        self,
+        table: Table[T],
+        *,
+        key: Key | None = None,
+        prefix: Key | None = None,
+        after: str | None = None,
+        snapshot: bool = False,
+    ) -> Generator[Event[T], None, None]:
+        """Reads the feed of a table: after a cursor, or else after a snapshot, or else from now on.
+
+        If an engine fails, this goes on at another one. It raises `Unavailable` if none answers for
+        `retry_for`, and `ApiError` with the code `cursor_gone` if the feed lacks commits after the cursor.
+        """
+        query = query_of(key, prefix, after, snapshot=snapshot)
+        with contextlib.closing(Reader(self._cluster, self._connections.all, table, query)) as reader:
+            while True:
+                if isinstance(step := run_blocking(reader.step()), Event):
+                    yield step
+                else:
+                    time.sleep(step)
+
     def close(self) -> None:
         """Closes the idle connections."""
         self._connections.close()
@@ -291,6 +315,28 @@ class AsyncClient(Settings):
     async def resolve(self, table: Table[T], key: Key, value: T) -> None:
         """Gives a promise its value. Raises `ApiError` if it has another one."""
         await self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
+
+    async def changes(
+        self,
+        table: Table[T],
+        *,
+        key: Key | None = None,
+        prefix: Key | None = None,
+        after: str | None = None,
+        snapshot: bool = False,
+    ) -> AsyncGenerator[Event[T], None]:
+        """Reads the feed of a table: after a cursor, or else after a snapshot, or else from now on.
+
+        If an engine fails, this goes on at another one. It raises `Unavailable` if none answers for
+        `retry_for`, and `ApiError` with the code `cursor_gone` if the feed lacks commits after the cursor.
+        """
+        query = query_of(key, prefix, after, snapshot=snapshot)
+        with contextlib.closing(Reader(self._cluster, self._connections.all, table, query)) as reader:
+            while True:
+                if isinstance(step := await reader.step(), Event):
+                    yield step
+                else:
+                    await asyncio.sleep(step)
 
     def close(self) -> None:
         """Closes the idle connections."""

@@ -26,6 +26,8 @@ Address: TypeAlias = tuple[Any, ...]
 # The longest head of an answer, and the longest body. The longest result takes half of that in JSON.
 HEAD_MAX_BYTES = 256 * 1024
 BODY_MAX_BYTES = 128 * 1024 * 1024
+# The longest line of a feed. The longest record takes less, however it is escaped.
+LINE_MAX_BYTES = 16 * 1024 * 1024
 # The most bytes that are read at a time.
 PIECE_BYTES = 64 * 1024
 # An answer gets one more second for this many bytes that arrive. So a long one can cross a slow network.
@@ -99,6 +101,9 @@ class Connection:
         self._tls: ssl.SSLObject | None = None
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._is_between_requests = False
+        self._parser: h11.Connection
+        # What has arrived of a stream, and was not read yet.
+        self._lines = bytearray()
         # When the time for the present step is over.
         self._end = 0.0
 
@@ -113,19 +118,44 @@ class Connection:
             await self._with_tls(self._tls.do_handshake)
 
     async def exchange(self, request: bytes, timeout_s: float) -> Answer:
+        return await self._read_body(*await self._begin(request, timeout_s))
+
+    async def open_stream(self, request: bytes, timeout_s: float) -> Answer | None:
+        """Returns the whole answer, unless it is a stream of events. `read_line` reads those."""
+        status, headers = await self._begin(request, timeout_s)
+        is_stream = status == 200 and headers.get("content-type", "").startswith("text/event-stream")
+        return None if is_stream else await self._read_body(status, headers)
+
+    async def read_line(self, timeout_s: float) -> bytes:
+        self._end, searched = time.monotonic() + timeout_s, 0
+        while (end := self._lines.find(b"\n", searched)) < 0:
+            if (searched := len(self._lines)) > LINE_MAX_BYTES:
+                raise ValueError(f"a line of the feed has more than {LINE_MAX_BYTES} bytes")
+            if not isinstance(piece := await self._next_event(self._parser), h11.Data):
+                raise ConnectionError("the feed has ended")
+            self._lines += piece.data
+        line = bytes(self._lines[:end])
+        del self._lines[: end + 1]
+        return line
+
+    async def _begin(self, request: bytes, timeout_s: float) -> tuple[int, dict[str, str]]:
+        """Sends a request, and returns the status and the headers of its answer."""
         self._end, self._is_between_requests = time.monotonic() + timeout_s, False
         # Linux would take a server that reads slowly for a dead one, so a long request has no such limit.
         is_short = len(request) <= BUFFERED_MAX_BYTES
         self._set_option("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MAX_MS if is_short else 0)
         await self._send(request)
 
-        parser = h11.Connection(h11.CLIENT, HEAD_MAX_BYTES)
+        parser = self._parser = h11.Connection(h11.CLIENT, HEAD_MAX_BYTES)
         parser.send(_ANY_REQUEST)
         parser.send(h11.EndOfMessage())
         while not isinstance(head := await self._next_event(parser), h11.Response):
             pass
         headers = {name.decode(): it.decode(errors="replace") for name, it in reversed(head.headers)}
-        body = bytearray()
+        return head.status_code, headers
+
+    async def _read_body(self, status: int, headers: dict[str, str]) -> Answer:
+        parser, body = self._parser, bytearray()
         announced = int(headers.get("content-length", 0))
         while announced <= BODY_MAX_BYTES and isinstance(piece := await self._next_event(parser), h11.Data):
             body += piece.data
@@ -135,7 +165,7 @@ class Connection:
 
         self.answered_at = time.monotonic()
         self._is_between_requests = parser.their_state is h11.DONE and parser.trailing_data == (b"", False)
-        return Answer(head.status_code, headers, bytes(body))
+        return Answer(status, headers, bytes(body))
 
     def is_usable(self) -> bool:
         """Whether the next bytes that arrive will be the answer to this process's next request."""

@@ -81,9 +81,9 @@ class Cluster:
     ) -> None:
         addresses = servers.split(",") if isinstance(servers, str) else servers
         self.servers = [Server.parse(it, has_authority=has_authority) for it in addresses]
-        self._headers = {"authorization": f"Bearer {token}"} if token else {}
+        self.headers = {"authorization": f"Bearer {token}"} if token else {}
         self._namespace = namespace
-        self._retry_for_s = to_timedelta(retry_for).total_seconds()
+        self.retry_for_s = to_timedelta(retry_for).total_seconds()
         # The engine that has answered last.
         self._current = 0
         # Whether a request has ever succeeded. If so, a page of a proxy is a passing trouble.
@@ -100,7 +100,7 @@ class Cluster:
         timeout: Duration | None,
     ) -> Exchange[bytes | Running]:
         key = _key_or_new(key)
-        name, end, whole = self._name(function), _end_after(timeout), _merge(headers, {KEY: key})
+        name, end, whole = self.name(function), _end_after(timeout), _merge(headers, {KEY: key})
         path, has_begun = f"/v1/functions/{name}/invoke", False
         while True:
             answer = yield from self._send("POST", path, is_outcome, whole, input, end, has_begun)
@@ -115,7 +115,7 @@ class Cluster:
         self, function: str, input: bytes, key: str | None, headers: Mapping[str, str] | None
     ) -> Exchange[Running]:
         key = _key_or_new(key)
-        path = f"/v1/functions/{self._name(function)}/start"
+        path = f"/v1/functions/{self.name(function)}/start"
         whole = _merge(headers, {KEY: key})
         answer = yield from self._send("POST", path, is_outcome, whole, input)
         # If the call has ended already, the body is its result.
@@ -147,7 +147,7 @@ class Cluster:
 
     def find(self, function: str, key: str | None, id: str | None) -> Exchange[Running]:
         if key is not None and id is None:
-            path = f"/v1/functions/{self._name(function)}/invocation?key={quote(key, safe='')}"
+            path = f"/v1/functions/{self.name(function)}/invocation?key={quote(key, safe='')}"
         elif id is not None and key is None:
             path = f"/v1/invocations/{_in_path(id)}"
         else:
@@ -165,11 +165,17 @@ class Cluster:
         yield from self._send("POST", f"/v1/invocations/{call.id}/cancel", is_invocation, {}, b"")
 
     def resolve(self, table: str, key: bytes, value: bytes) -> Exchange[None]:
-        path = f"/v1/tables/{self._name(table)}/resolve?key={quote(key, safe='')}"
+        path = f"/v1/tables/{self.name(table)}/resolve?key={quote(key, safe='')}"
         yield from self._send("POST", path, is_resolved, {}, value)
 
-    def _name(self, name: str) -> str:
-        return _in_path(f"{self._namespace}.{name}" if self._namespace and "." not in name else name)
+    def name(self, name: str) -> str:
+        """The name of a function or a table, for a path."""
+        lacks_namespace = self._namespace and "." not in name and "/" not in name
+        return _in_path(f"{self._namespace}.{name}" if lacks_namespace else name)
+
+    def first_for_feed(self) -> int:
+        """The index of the engine with which a reader begins."""
+        return random.randrange(len(self.servers)) if self._spread else self._current
 
     def _send(
         self,
@@ -185,7 +191,7 @@ class Cluster:
 
         With `wait_until`, the engine waits for the end of the call, and there are no retries after that time.
         """
-        headers, key = _merge(self._headers, headers), headers.get(KEY)
+        headers, key = _merge(self.headers, headers), headers.get(KEY)
         index, failures, distrusted, pause_s = self._current, 0, 0, PAUSE_FIRST_S
         wait_s, end = (None, math.inf) if wait_until is None else (WAIT_MAX_S, wait_until)
         timeout_s = GRACE_S + (WAIT_MAX_S if wait_s is None and method != "GET" else 0)
@@ -204,7 +210,7 @@ class Cluster:
             if isinstance(answer, Answer) and answer.status in (200, 202):
                 return answer
             if isinstance(answer, Answer):
-                answer = _failure_of(answer, key, may_have_begun=may_have_begun and method != "GET")
+                answer = failure_of(answer, key, may_have_begun=may_have_begun and method != "GET")
             index, failures = (index + 1) % len(self.servers), failures + 1
             if answer.is_distorted and method != "GET" and (key is None or not self._has_succeeded):
                 # The next request begins at another server.
@@ -215,7 +221,7 @@ class Cluster:
             may_have_begun |= answer.was_sent
             # No engine has a certificate that this client trusts, and waiting does not change that.
             distrusted = distrusted + 1 if answer.is_distrusted else 0
-            end = min(end, time.monotonic() + (0 if distrusted >= len(self.servers) else self._retry_for_s))
+            end = min(end, time.monotonic() + (0 if distrusted >= len(self.servers) else self.retry_for_s))
 
             if is_last:
                 left_s = end - time.monotonic()
@@ -256,7 +262,7 @@ def _note(spread: Spread, engine: int, answer: Answer | NoAnswer, took_s: float)
         spread.note_failure(engine, took_s)
 
 
-def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoAnswer:
+def failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoAnswer:
     """Raises the error of an answer, unless the request may be sent again."""
     try:
         problem = json.loads(answer.body)["error"]

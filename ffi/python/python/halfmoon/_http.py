@@ -19,12 +19,13 @@ import os
 import ssl
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Coroutine, Mapping
 from dataclasses import dataclass, replace
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 from halfmoon._answers import REQUEST_ID, Answer, Form, Judge
-from halfmoon._connection import Address, AsyncSockets, BlockingSockets, Connection, Sockets
+from halfmoon._connection import Address, AsyncSockets, BlockingSockets, Connection, Sockets, T
 from halfmoon._slots import Slots, usual_count
 
 # The seconds for each step of a new connection if another server could get the request. They allow for one
@@ -217,9 +218,9 @@ class Connections:
                 return idle
             idle.close()
             self._close_idle(server)
-        return await self._connect(request, has_paused=idle is not None)
+        return await self.connect(request, has_paused=idle is not None)
 
-    async def _connect(self, request: Request, *, has_paused: bool) -> Connection:
+    async def connect(self, request: Request, *, has_paused: bool = False) -> Connection:
         """Resolves the name anew, and begins with the address whose last failure is longest ago."""
         server = request.server
         addresses = await self._sockets.resolve(server.host, server.port)
@@ -270,18 +271,13 @@ class Connections:
 
 class BlockingConnections:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._connections = Connections(tls, BlockingSockets())
+        self.all = Connections(tls, BlockingSockets())
 
     def send(self, request: Request) -> Answer | NoAnswer:
-        try:
-            self._connections.send(request).send(None)
-        except StopIteration as done:
-            answer: Answer | NoAnswer = done.value
-            return answer
-        raise AssertionError("blocking sockets never suspend")
+        return run_blocking(self.all.send(request))
 
     def close(self) -> None:
-        self._connections.close()
+        self.all.close()
 
 
 class AsyncConnections:
@@ -289,7 +285,7 @@ class AsyncConnections:
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._slots = Slots(usual_count())
-        self._connections = Connections(tls, AsyncSockets(), self._slots.count // 2)
+        self.all = Connections(tls, AsyncSockets(), self._slots.count // 2)
 
     async def send(self, request: Request) -> Answer | NoAnswer:
         # After a fork, no task would give the taken slots back.
@@ -298,10 +294,20 @@ class AsyncConnections:
         async with self._slots.take() as is_patient:
             if request.wait_s is not None and not is_patient:
                 request = replace(request, wait_s=min(request.wait_s, BRIEF_S))
-            return await self._connections.send(request)
+            return await self.all.send(request)
 
     def close(self) -> None:
-        self._connections.close()
+        self.all.close()
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that waits only for blocking sockets."""
+    try:
+        work.send(None)
+    except StopIteration as done:
+        result: T = done.value
+        return result
+    raise AssertionError("blocking sockets never suspend")
 
 
 async def _exchange(connection: Connection, request: Request, judge: Judge) -> Answer | NoAnswer:

@@ -49,6 +49,8 @@ class TableOptions(TypedDict, total=False):
     """Lets transactions and `update` use the table."""
     watched: bool
     """Lets functions wait on the table's objects. The table is then transactional, too."""
+    feed: Duration
+    """Lets clients read the table's commits, and keeps each for this time. It is then transactional, too."""
     store: str
     """Keeps the table in PostgreSQL. The secret with this name has the address."""
     removed: Sequence[str]
@@ -76,6 +78,7 @@ class Table(Generic[T]):
         self.transactional = options.get("transactional", False)
         self.watched = options.get("watched", False)
         self.store = options.get("store")
+        self.feed = to_timedelta(options["feed"]) if "feed" in options else None
         self.protocol = options.get("protocol", "auto")
         self.order = options.get("order", "sequential")
         self.prefer = options.get("prefer")

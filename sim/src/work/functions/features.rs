@@ -42,14 +42,20 @@ const MARK_GOES: &str = "no mark waits until a function has room";
 
 /// Whether a feature has a client at each engine.
 pub(super) const fn is_everywhere(feature: Feature) -> bool {
-    matches!(feature, Feature::Webhooks | Feature::Queues | Feature::Repairs | Feature::Greed)
+    matches!(
+        feature,
+        Feature::Webhooks | Feature::Queues | Feature::Repairs | Feature::Greed | Feature::Feeds
+    )
 }
 
 impl Client {
     /// Uses a feature in one round at least. `engine` is the id of the client's engine.
     pub(super) async fn use_feature(mut self, feature: Feature, engine: NodeId) {
         self.wait_until(|work| work.is_deployed.get()).await;
-        if feature == Feature::SecondStore {
+        if feature == Feature::Feeds {
+            self.use_feeds().await;
+            return;
+        } else if feature == Feature::SecondStore {
             self.deploy_one(programs::with_second_store()).await;
         } else if feature == Feature::Queues {
             self.deploy_one(programs::with_queues("the first")).await;
@@ -75,6 +81,7 @@ impl Client {
                 Feature::Queues => self.fill_queues(round).await,
                 Feature::Repairs => self.release_and_start().await,
                 Feature::Greed => self.flood().await,
+                Feature::Feeds => unreachable!("it has no rounds"),
             };
             if self.work.is_stopped.get() {
                 return;

@@ -16,7 +16,7 @@ use crate::work::programs::{self, BANK, BATCH, Program, decode_number, sized_val
 /// The longest pause before the client does the next thing, in ns.
 const PAUSE_MAX_NS: u64 = 40 * MILLI;
 /// The transactional table, by its full name.
-const SHARED: &str = "default/shared";
+pub(super) const SHARED: &str = "default/shared";
 
 const READS_LAST_WRITE: &str = "functions and tools read the last write, whoever has made it";
 const ONE_MOMENT: &str = "all pages of an export show the same moment";
@@ -214,7 +214,7 @@ impl Client {
         answer.ok()
     }
 
-    async fn pause(&mut self) {
+    pub(super) async fn pause(&mut self) {
         let pause_ns = self.random.skewed(MILLI / 10..=PAUSE_MAX_NS);
         self.engine.executor().sleep(self.work.plan.stretch(pause_ns)).await;
     }

@@ -85,6 +85,7 @@ pub(super) fn parse_put(
         | StateRequest::ScanUnless { .. }
         | StateRequest::List { .. }
         | StateRequest::ListRange { .. }
+        | StateRequest::ListPieces { .. }
         | StateRequest::ListCells { .. }
         | StateRequest::ListResults { .. }
         | StateRequest::Compare { .. }

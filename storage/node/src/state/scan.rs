@@ -18,7 +18,9 @@ use std::sync::Arc;
 use halfmoon_fold::key;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::{SCAN_ITEMS_MAX, SCAN_PAGE_BYTES};
-use halfmoon_wire::{Epoch, InstanceId, ObjectKey, SeqNum, StateReply, StoredItem, Writer, broken};
+use halfmoon_wire::{
+    Epoch, InstanceId, ObjectKey, SeqNum, StateReply, StoredItem, Writer, broken, feed,
+};
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::{SCANS_MAX, STATE_READS_MAX};
@@ -190,6 +192,21 @@ impl<F: Clone> State<F> {
         // Folds write to the database directly. Only copied bases pass through the state log.
         let (prefix, needed) = (base_of(&[]).len(), self.garbage.last_copied);
         let wanted = WantedKeys { selection, prefix, needed };
+        self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
+    }
+
+    /// Handles the request for pieces of a table's feed, from the piece with this position and number on.
+    pub(super) fn list_pieces(
+        &mut self,
+        id: RequestId,
+        (table, (seq, number)): (&str, (SeqNum, u8)),
+        count: u32,
+        lanes: &mut Lanes,
+    ) {
+        let (from, end) = (key::piece(table, seq, number), key::piece(table, SeqNum::MAX, 0));
+        let prefix = key::base(ObjectKey { table: feed::CHANGES, key: &[] }).len();
+        let selection = Selection::Pieces { from, end, count: count as usize };
+        let wanted = WantedKeys { selection, prefix, needed: self.garbage.last_copied };
         self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
     }
 

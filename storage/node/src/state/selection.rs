@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Key, StoreContents};
+use halfmoon_fold::{Base, Key, StoreContents};
 use halfmoon_wire::limits::STORED_KEY_MAX_BYTES;
 use halfmoon_wire::{Reader, Writer};
 use xxhash_rust::xxh3::xxh3_128;
@@ -48,6 +48,15 @@ pub enum Selection {
         from: Key,
         /// The range ends before this key.
         end: Key,
+    },
+    /// The pieces of a feed in a range, with their values.
+    Pieces {
+        /// The first key of the range.
+        from: Key,
+        /// The range ends before this key.
+        end: Key,
+        /// The most pieces.
+        count: usize,
     },
     /// The outline.
     Outline {
@@ -91,6 +100,12 @@ impl Selection {
                     *cell = existence(parse_cell(cell).is_some_and(|(_, has_value)| has_value));
                 }
                 Ok(page)
+            }
+            Self::Pieces { from, end, count } => {
+                let mut keys = keys_in(store, from.to_vec(), end.to_vec());
+                let pairs = keys.by_ref().take(*count).map(|key| read_piece(store, key?));
+                let page = Page::take(pairs.filter_map(Result::transpose))?;
+                Ok(Page { end: page.end && keys.next().is_none(), ..page })
             }
             Self::Outline { after } => {
                 Page::read(outlined_keys(store, after, LAST_KEY), |key| read_head(store, key?))
@@ -147,6 +162,13 @@ fn read_head<S: StoreContents>(store: &S, key: Key) -> Result<Option<(usize, Pai
 /// Reads the value of a key. `None` if it was deleted in the meantime.
 fn read_pair<S: StoreContents>(store: &S, key: Key) -> Result<Option<Pair>, S::Error> {
     Ok(store.get(&key)?.map(|value| (key, Arc::from(value.as_ref()))))
+}
+
+/// Reads a piece of a feed, without the head of its base. `None` if it was deleted in the meantime.
+fn read_piece<S: StoreContents>(store: &S, key: Key) -> Result<Option<Pair>, S::Error> {
+    let piece =
+        |base: S::Value| Arc::from(base.as_ref().get(Base::HEAD_BYTES..).unwrap_or_default());
+    Ok(store.get(&key)?.map(|base| (key, piece(base))))
 }
 
 /// The keys of an outline after `after`, and up to `upto`.

@@ -74,6 +74,7 @@ impl Views {
             | StateRequest::ScanUnless { .. }
             | StateRequest::List { .. }
             | StateRequest::ListRange { .. }
+            | StateRequest::ListPieces { .. }
             | StateRequest::ListCells { .. }
             | StateRequest::ListResults { .. }
             | StateRequest::Compare { .. }

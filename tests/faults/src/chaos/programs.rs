@@ -1,7 +1,8 @@
 //! The workload in which all features meet. Clients in two namespaces run random programs with every
 //! operation, under every protocol, and compare each answer with a model. Their keys expire within seconds,
 //! and are used again. Meanwhile, an operator switches tables, deploys, and restores backups, and
-//! somebody imports objects. Two shops take orders whose effects are [outside] the cluster.
+//! somebody imports objects. Two shops take orders whose effects are [outside] the cluster, and [readers]
+//! follow two tables.
 
 mod audit;
 mod client;
@@ -11,6 +12,7 @@ mod importer;
 mod model;
 mod operator;
 mod outside;
+mod readers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -29,6 +31,7 @@ use importer::Imports;
 use model::Ledger;
 use operator::Operator;
 use outside::Outside;
+use readers::Readers;
 
 /// How long results are kept. A key is used again several times in a run, and yet lasts longer than most
 /// faults.
@@ -72,6 +75,8 @@ pub(super) struct Programs {
     waits_at: usize,
     accounts: Vec<Account>,
     imports: Imports,
+    /// `None` if some engines know no feeds.
+    readers: Option<Readers>,
     /// All random numbers and UUIDs that programs have drawn.
     drawn: Mutex<BTreeSet<String>>,
     /// How often each thing has happened.
@@ -114,6 +119,7 @@ impl Programs {
             waits_at,
             accounts,
             imports: Imports::default(),
+            readers: options.upgrade_from.is_none().then(Readers::default),
             drawn: Mutex::default(),
             counts: Mutex::default(),
         })
@@ -158,6 +164,7 @@ impl Programs {
 impl Workload for Programs {
     fn deploy(&self, stage: &Stage) -> anyhow::Result<()> {
         NAMESPACES.iter().try_for_each(|namespace| Operator::new(self, stage).deploy(namespace))?;
+        self.readers.iter().try_for_each(|readers| readers.begin(self, stage))?;
         self.outside.as_ref().map_or(Ok(()), |outside| outside.deploy(stage))
     }
 
@@ -169,6 +176,10 @@ impl Workload for Programs {
                 scope.spawn(|| outside.run(self, stage));
             }
             scope.spawn(|| stage.note(self.imports.run(self, stage)));
+            if let Some(readers) = &self.readers {
+                scope.spawn(|| stage.note(readers.count(stage)));
+                scope.spawn(|| stage.note(readers.run(self, stage)));
+            }
             self.all_clients(stage, 0, |client| client.run());
         });
     }
@@ -200,6 +211,7 @@ impl Workload for Programs {
         driver.wait_until_ready()?;
         driver.supervise(|| {
             stage.note(audit::audit(self, stage, &stage.gateways, &audit::turns(self)));
+            self.readers.iter().for_each(|readers| stage.note(readers.audit(self, stage)));
             stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;

@@ -13,6 +13,7 @@ use serde_json::json;
 use super::block_on;
 use super::server::{self, Kind, Server};
 use crate::client::id_of;
+use crate::feeds::ChangesQuery;
 use crate::{Client, Credentials, Request, Token};
 
 #[derive(Debug, Deserialize)]
@@ -82,6 +83,11 @@ async fn run(case: &Case, mut client: Client) {
         }
         ("cancel", None) => client.send(&Request::cancel(name)).await.is_err(),
         ("resolve", None) => client.send(&Request::resolve(name, key, "2")).await.is_err(),
+        ("changes", None) => {
+            let (after, snapshot, exact) = (Some("c".to_owned()), Some(true), Some(true));
+            let query = ChangesQuery { after, snapshot, exact, ..ChangesQuery::default() };
+            client.changes(name, query.key(key.as_bytes())).next().await.is_err()
+        }
         _ => panic!("{case:?}"),
     };
     assert!(is_refused, "{case:?}");

@@ -339,9 +339,9 @@ fn copied(reply: StateReply<'_>) -> Reply {
         StateReply::Binary { total, bytes } => Reply::Binary { total, bytes: bytes.to_vec() },
         StateReply::NoBinary => Reply::NoBinary,
         StateReply::TooOld => Reply::TooOld,
-        StateReply::Page { items, end, .. } => {
-            let items = items.iter().map(|item| (item.key.to_vec(), item.total > 0)).collect();
-            Reply::Keys { items, is_last: end }
+        StateReply::Page { items, end, folded } => {
+            let items = items.iter().map(|item| (item.key.to_vec(), item.bytes.to_vec())).collect();
+            Reply::Keys { items, is_last: end, folded }
         }
         // An engine never asks a storage node to take a view of its state, or to compare it.
         StateReply::View(_)

@@ -27,8 +27,18 @@ pub(super) async fn get(
     key: Vec<u8>,
 ) -> Result<Option<Vec<u8>>, NotDone> {
     let held = base.hold(base.log.applied());
-    let table = table_at(base, table, held.get())?;
-    read(&batch_ops(base, usize::MAX), &table, &key, held.get()).await.map_err(NotDone::from)
+    get_at(base, table, &key, held.get()).await
+}
+
+/// Reads an object, as a root would that began at `at`. The caller holds the log from there on.
+pub(crate) async fn get_at(
+    base: &Rc<Base>,
+    table: &str,
+    key: &[u8],
+    at: SeqNum,
+) -> Result<Option<Vec<u8>>, NotDone> {
+    let table = table_at(base, table, at)?;
+    read(&batch_ops(base, usize::MAX), &table, key, at).await.map_err(NotDone::from)
 }
 
 pub(super) async fn scan(
@@ -42,7 +52,9 @@ pub(super) async fn scan(
         Moment::Kept if is_transactional(&table_at(base, table, applied)?) => {
             Snapshot { at: applied, id: base.random.draw() as u64 }
         }
-        Moment::Now | Moment::Kept => return page(base, &data.scans, table, &scan, applied).await,
+        Moment::Now | Moment::Kept => {
+            return page_at(base, &data.scans, table, (&scan, PAGE_BYTES), applied).await;
+        }
         // The position comes from a client, and may be of another table or cluster.
         Moment::Of(snapshot) => {
             if snapshot.at > applied || !is_transactional(&table_at(base, table, snapshot.at)?) {
@@ -54,7 +66,7 @@ pub(super) async fn scan(
 
     let snapshots = &data.snapshots;
     snapshots.hold(base, snapshot)?;
-    let page = page(base, &data.scans, table, &scan, snapshot.at).await;
+    let page = page_at(base, &data.scans, table, (&scan, PAGE_BYTES), snapshot.at).await;
     let checked = snapshot.check(base).await;
 
     // If the first page fails, its client does not learn of the snapshot.
@@ -70,12 +82,12 @@ fn is_transactional(table: &TableSpec) -> bool {
     table.transactional && table.is_in_log()
 }
 
-/// Reads a page, as a root would that began at `at`.
-async fn page(
+/// Reads a page, as a root would that began at `at`. It ends once its values have `page_bytes`.
+pub(crate) async fn page_at(
     base: &Rc<Base>,
     scans: &Scans,
     name: &str,
-    scan: &Scan,
+    (scan, page_bytes): (&Scan, usize),
     at: SeqNum,
 ) -> Result<Page, NotDone> {
     let _held = base.hold(at);
@@ -105,13 +117,13 @@ async fn page(
             bytes += value.len();
             objects.push(Object { key: key.clone(), value: Some(value) });
 
-            let is_full = objects.len() == scan.limit || bytes >= PAGE_BYTES;
+            let is_full = objects.len() == scan.limit || bytes >= page_bytes;
             if is_full && left.last() != Some(key) {
                 return Ok(Page { objects, next: Some(key.clone()), snapshot: None });
             }
         }
 
-        let fitting = (PAGE_BYTES * objects.len()).checked_div(bytes).unwrap_or(READS_MAX);
+        let fitting = (page_bytes * objects.len()).checked_div(bytes).unwrap_or(READS_MAX);
         (left, size) = (rest, fitting.clamp(1, READS_MAX));
     }
     Ok(Page { objects, next, snapshot: None })

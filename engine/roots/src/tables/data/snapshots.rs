@@ -61,7 +61,7 @@ impl Snapshots {
 
 impl Snapshot {
     /// Checks that the log has had this snapshot until now (D5).
-    pub(super) async fn check(self, base: &Rc<Base>) -> Result<(), NotDone> {
+    pub(crate) async fn check(self, base: &Rc<Base>) -> Result<(), NotDone> {
         tail_lease::renew(base).await?;
         let is_kept = base.log.safe_point() <= self.at || broken!(SnapshotUnchecked);
         if is_kept { Ok(()) } else { Err(NotDone::SnapshotGone) }

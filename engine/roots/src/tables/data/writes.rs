@@ -112,7 +112,7 @@ async fn write_all(
 
         let held = base.hold(base.log.applied());
         let table = as_logged(base, declared, held.get());
-        let parts = some.chunks(outside::writes_max(&table));
+        let parts = outside::parts(&table, some);
         let write = async |part| match existing {
             Existing::Replaced => {
                 write_part(base, &table, part, held.get()).await.map(|()| Some(0))

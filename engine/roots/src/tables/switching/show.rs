@@ -36,6 +36,7 @@ pub(crate) fn describe(base: &Base, declared: &TableSpec) -> Table {
     let mut table = Table {
         store: claim.as_ref().map(|claim| claim.store.clone()),
         store_problem: claim.and_then(|claim| base.stores.problem(&claim)),
+        feed_s: base.registry.borrow().feed(&declared.name).map(|feed| feed.keep_s),
         name: declared.name.to_string(),
         protocol: protocol.into(),
         order: order.to_owned(),

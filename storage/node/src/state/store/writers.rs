@@ -3,7 +3,7 @@
 
 use std::sync::mpsc::{Receiver, RecvError, Sender, SyncSender, channel};
 
-use halfmoon_fold::{DecodedSlice, Key, Partition, Slice, Task, TaskResult};
+use halfmoon_fold::{DecodedSlice, Feeds, Key, Partition, Slice, Task, TaskResult};
 use halfmoon_wire::SeqNum;
 
 use super::Reports;
@@ -145,7 +145,8 @@ impl Writers {
                 return Ok(Some(KeyValueEvent::MendEnded));
             }
             WriteTask::RunTask(task) => {
-                let shares = task.divide_with(partition, |slices| self.decode(slices));
+                let feeds = Feeds::read(&self.parts).map_err(first.failed())?;
+                let shares = task.divide_with(partition, feeds, |slices| self.decode(slices));
                 shares
                     .map_err(|_| self.thread_ended())?
                     .into_iter()
