@@ -98,3 +98,50 @@ def test_keys_and_values_come_as_they_were_written(cluster: Cluster, tmp_path: P
 
     snapshot = next(client.changes(hm.Table("items", bytes), key=b"a\xff", snapshot=True))
     assert (snapshot.complete, [it.value for it in snapshot.changes]) == (True, [b"12345678901234567890.10"])
+
+
+RANGES = """
+import halfmoon as hm
+
+app = hm.App()
+items = app.table("items", bytes, OPTION)
+
+@app.function
+def fill(ctx: hm.Ctx) -> None:
+    def body(txn: hm.Txn) -> None:
+        for key in range(200):
+            txn.write(items, str(key), bytes(10_000))
+        txn.write(items, "long", bytes(100_000))
+    ctx.transaction(body)
+
+@app.function
+def change(ctx: hm.Ctx) -> None:
+    def body(txn: hm.Txn) -> None:
+        txn.write_at(items, "0", 0, b"a")
+        txn.write_at(items, "1", 10_000, b"b")
+        txn.write_at(items, "2", 0, b"c")
+        txn.write_at(items, "2", 1, b"d")
+        txn.write(items, "long", (txn.read(items, "long") or b"")[:100])
+    ctx.transaction(body)
+"""
+
+
+def test_a_change_has_the_whole_of_a_short_value_that_was_stored_before_the_feed(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    program = tmp_path / "ranges.py"
+    program.write_text(RANGES.replace("OPTION", "transactional=True"))
+    cluster.deploy(program, "ranges").call("fill", None)
+    program.write_text(RANGES.replace("OPTION", "feed=60"))
+    client = cluster.deploy(program, "ranges")
+    events = client.changes(hm.Table("items", bytes))
+    assert next(events).kind == "heartbeat"
+    client.call("change", None)
+
+    commit = next(event for event in events if event.changes)
+    assert {change.key: change.data for change in commit.changes} == {
+        "0": b"a" + bytes(9_999),
+        "1": bytes(10_000) + b"b",
+        "2": b"cd" + bytes(9_998),
+        "long": bytes(100),
+    }

@@ -55,7 +55,13 @@ pub(super) async fn plan<'a, O: Ops>(
             };
             // The tally has counted the whole of a value for a feed.
             let stays = |len| len <= inline_max || len <= usual_max && frame.is_for_feed(object);
+            let large_len = written.len_if_large(&attempt.ops);
             let planned = match (&written.whole, written.changes.patches()) {
+                // A wide transaction may have stored a short value before its table had a feed.
+                _ if large_len.is_some_and(|len| len <= usual_max && frame.is_for_feed(object)) => {
+                    let value = Box::pin(build(attempt, frame, object, written)).await?;
+                    Planned::Ready(Some(Stored::Inline(value.to_vec())))
+                }
                 (Whole::Held(value), []) if !stays(value.len_bytes()) => Planned::Put(value),
                 (Whole::Held(value), []) => Planned::Ready(Some(Stored::Inline(value.to_vec()))),
                 (Whole::Stored { id, .. }, []) => Planned::Ready(Some(Stored::Large(*id))),
