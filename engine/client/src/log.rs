@@ -533,8 +533,7 @@ impl Log {
     /// The length of the tag, and the position of its last record that is known; 0 if there is none.
     #[must_use]
     pub fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {
-        let view = self.0.view.borrow();
-        (view.tags().len(tag), view.tags().seqs(tag).last().copied().unwrap_or_default())
+        self.0.view.borrow().tags().end(tag)
     }
 
     /// The record that has this place in the tag, if it is applied.

@@ -76,9 +76,11 @@ struct TagRecords {
 /// The positions of a tag's records. Most tags have one record, such as an Init or the only step of a
 /// function. Such a tag needs no allocation.
 #[derive(Debug)]
-enum Seqs {
-    One(SeqNum),
-    Many(Box<Queue>),
+struct Seqs {
+    /// Most look-ups need only this one.
+    last: SeqNum,
+    /// All of them, if there was more than one.
+    all: Option<Box<Queue>>,
 }
 
 /// A queue of positions. Those that are removed from the front stay in the vector for a while, because moving
@@ -92,24 +94,21 @@ struct Queue {
 
 impl Seqs {
     fn as_slice(&self) -> &[SeqNum] {
-        match self {
-            Self::One(seq) => std::slice::from_ref(seq),
-            Self::Many(queue) => &queue.seqs[queue.removed..],
-        }
+        let all = self.all.as_ref();
+        all.map_or(std::slice::from_ref(&self.last), |queue| &queue.seqs[queue.removed..])
     }
 
     fn push(&mut self, seq: SeqNum) {
-        match self {
-            Self::One(first) => {
-                *self = Self::Many(Box::new(Queue { seqs: vec![*first, seq], removed: 0 }));
-            }
-            Self::Many(queue) => queue.seqs.push(seq),
+        match &mut self.all {
+            None => self.all = Some(Box::new(Queue { seqs: vec![self.last, seq], removed: 0 })),
+            Some(queue) => queue.seqs.push(seq),
         }
+        self.last = seq;
     }
 
     /// Removes the first position. Returns whether none is left.
     fn remove_first(&mut self) -> bool {
-        let Self::Many(queue) = self else { return true };
+        let Some(queue) = &mut self.all else { return true };
         queue.removed += 1;
         if queue.removed > queue.seqs.len() / 2 {
             queue.seqs.drain(..queue.removed);
@@ -128,8 +127,8 @@ impl TagRecords {
     }
 
     /// The position of the last record.
-    fn last(&self) -> SeqNum {
-        self.seqs.as_slice().last().copied().unwrap_or_default()
+    const fn last(&self) -> SeqNum {
+        self.seqs.last
     }
 }
 
@@ -208,6 +207,10 @@ impl TagIndex {
     /// The last record of the tag at or before `max`.
     pub fn read_prev(&self, tag: Tag, max: SeqNum) -> Result<Option<SeqNum>, NotYet> {
         self.check_applied(max)?;
+        let last = self.end(tag).1;
+        if last <= max {
+            return Ok(Some(last).filter(|last| *last != SeqNum::ZERO));
+        }
         let seqs = self.all(tag);
         let after = seqs.partition_point(|seq| *seq <= max);
         Ok(after.checked_sub(1).and_then(|index| seqs.get(index)).copied())
@@ -233,8 +236,16 @@ impl TagIndex {
     /// tag has no record, or all of them are trimmed.
     #[must_use]
     pub fn len(&self, tag: Tag) -> u64 {
-        let records = self.tags.get(&tag).filter(|records| records.last() > self.log_start);
-        records.map_or(0, |records| records.len)
+        self.end(tag).0
+    }
+
+    /// The tag's [length](Self::len), and the position of its last record. 0: the index has none.
+    #[must_use]
+    pub fn end(&self, tag: Tag) -> (u64, SeqNum) {
+        let Some(records) = self.tags.get(&tag) else { return (0, SeqNum::ZERO) };
+        let last = records.last();
+        let len = if last > self.log_start { records.len } else { 0 };
+        (len, if last > self.index_start { last } else { SeqNum::ZERO })
     }
 
     /// The records of the tag that the index has, in the order of the log. If the tag has begun anew, these
@@ -272,7 +283,7 @@ impl TagIndex {
             }
             // Any place is accepted, because earlier records of the tag may have been trimmed.
             None => {
-                self.tags.insert(tag, TagRecords { len, seqs: Seqs::One(seq) });
+                self.tags.insert(tag, TagRecords { len, seqs: Seqs { last: seq, all: None } });
             }
         }
 

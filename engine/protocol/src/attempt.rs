@@ -447,7 +447,7 @@ impl<O: Ops> Attempt<O> {
 
         let read = async |attempt: &mut Self| {
             let at = in_batch.unwrap_or(attempt.point.cursor);
-            transaction::wait_if_due(attempt, Some(&object)).await?;
+            transaction::before_reads(attempt, std::slice::from_ref(&object)).await?;
             let value = match attempt.transaction {
                 Some(_) => transaction::read(attempt, &object).await?,
                 None => halfmoon_read::read(attempt, object.clone(), at).await?,
@@ -564,9 +564,9 @@ impl<O: Ops> Attempt<O> {
         transaction::begin(self).await
     }
 
-    /// Whether the next operation may change the [`Self::predecessors`] (T10 in [`transaction`]).
-    pub const fn may_move(&self) -> bool {
-        self.to_reserve.is_some()
+    /// Whether the next operation may change the [`Self::predecessors`] (T10 and T11 in [`transaction`]).
+    pub fn may_move(&self) -> bool {
+        self.to_reserve.is_some() || self.transaction.as_ref().is_some_and(|it| it.frame.may_move)
     }
 
     /// Ends the body of the transaction, and commits it.
@@ -733,8 +733,9 @@ impl<O: Ops> Attempt<O> {
     /// present run does not move from now on.
     #[must_use]
     pub fn reads_at(&mut self) -> SeqNum {
-        self.to_reserve.take_if(|_| self.transaction.is_some());
-        self.transaction.as_ref().map_or(self.point.cursor, |open| open.frame.cursor)
+        let Some(Open { frame, .. }) = &mut self.transaction else { return self.point.cursor };
+        (self.to_reserve, frame.may_move) = (None, false);
+        frame.cursor
     }
 
     pub(crate) fn is_root(&self) -> bool {
@@ -795,7 +796,7 @@ impl<O: Ops> Attempt<O> {
             return Err(Refused::NotTransactional.into());
         }
 
-        Ok(Object { table: table.name.clone(), key: key.to_vec() })
+        Ok(Object { table: table.name.as_str().into(), key: key.into() })
     }
 
     pub(crate) fn check_may_have_effects(&self) -> Result<(), Refused> {

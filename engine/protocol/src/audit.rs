@@ -220,7 +220,7 @@ impl StepAudit {
                 // A transaction may patch what it has stored itself (T8).
                 let is_new = patched.basis.is_some() && !self.replaced.contains(&patched.id);
                 if !(follows || is_new) || !patched.patch.fits(VALUE_MAX_BYTES) {
-                    flaw(StepFlaw::UnfitPatch { table: object.table.clone() });
+                    flaw(StepFlaw::UnfitPatch { table: object.table.to_string() });
                 }
             }
             if before.flatten() != id {

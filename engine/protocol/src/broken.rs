@@ -143,6 +143,12 @@ pub enum Broken {
     MovesOverChange,
     /// A run moves after it was told the time.
     MovesAfterTime,
+    /// A first run that is wide moves after it was told the time.
+    WideRunMovesAfterTime,
+    /// A first run that is wide and writes nothing leaves no record.
+    WideRunWithoutRecord,
+    /// A checkpoint reads where a wide run has read before it has moved.
+    CheckpointBeforeMove,
     /// A first run follows.
     FirstRunFollows,
     /// The sequencer only checks that the commit which a run has followed is in the log.

@@ -24,7 +24,7 @@ const _: () = assert!(
 const _: () = assert!(TXN_WRITES_MAX_BYTES + OTHER_BYTES <= RECORD_MAX_BYTES);
 
 /// What a write counts towards [`WRITES_MAX_BYTES`].
-pub(crate) const fn write_bytes(object: &Object, value_bytes: usize) -> usize {
+pub(crate) fn write_bytes(object: &Object, value_bytes: usize) -> usize {
     object.table.len() + object.key.len() + value_bytes
 }
 

@@ -22,12 +22,13 @@
 //!   function has only written, it has the length.
 
 mod history;
+mod positions;
 mod reads;
 
 use std::collections::BTreeMap;
 
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{Condition, RunId, SeqNum, Tag, tag};
+use halfmoon_wire::{Condition, RunId, SeqNum, tag};
 
 use crate::call::{Ended, Outcome, Point};
 use crate::init::InitState;
@@ -41,13 +42,14 @@ use crate::{
 };
 use history::History;
 pub(crate) use history::NextOperation;
+use positions::ReadPositions;
 use reads::{Read, Versions};
 
 /// Answers that the function of a root got, and that are in no step. The next checkpoint carries them over.
 pub(crate) struct Answers<V> {
     /// The cursor of each log-free read, by [`Attempt::cursor_moves`] and object. The value can be read again
-    /// at that cursor. The tag of the object saves the comparison of its names.
-    reads: BTreeMap<(u32, Tag, Object), SeqNum>,
+    /// at that cursor.
+    reads: ReadPositions,
     /// The lengths of the values of which it has written ranges, by the same keys.
     lengths: BTreeMap<(u32, Object), usize>,
     /// The values that the function gets from the last checkpoint, while that is ahead.
@@ -76,7 +78,7 @@ pub(crate) struct LastCheckpoint {
 
 impl<V> Default for Answers<V> {
     fn default() -> Self {
-        let (reads, times, calls) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let (reads, times, calls) = Default::default();
         let (lengths, replayed) = (BTreeMap::new(), Versions::default());
         Self { reads, lengths, replayed, times, calls, result_bytes: 0, is_full: false }
     }
@@ -99,8 +101,7 @@ impl<V> Answers<V> {
         horizon: SeqNum,
     ) -> Option<impl Iterator<Item = (u32, &Object, SeqNum)>> {
         let lengths = self.lengths.keys().map(move |(at, object)| (*at, object, horizon));
-        let reads = self.reads.iter().map(|((at, _, object), cursor)| (*at, object, *cursor));
-        (!self.is_full).then_some(reads.chain(lengths))
+        (!self.is_full).then(|| self.reads.iter().chain(lengths))
     }
 
     /// Forgets all answers. The root makes no checkpoint any more.
@@ -111,7 +112,7 @@ impl<V> Answers<V> {
     /// Forgets the answers that the function got when [`Attempt::cursor_moves`] was higher than
     /// `cursor_moves`.
     fn forget_after(&mut self, cursor_moves: u32) {
-        self.reads.retain(|(at, ..), _| *at <= cursor_moves);
+        self.reads.forget_after(cursor_moves);
         self.lengths.retain(|(at, _), _| *at <= cursor_moves);
         self.times.retain(|at, _| *at <= cursor_moves);
     }
@@ -317,15 +318,13 @@ impl<O: Ops> Attempt<O> {
     /// Remembers a log-free read.
     pub(crate) fn note_read(&mut self, object: Object, cursor: SeqNum) {
         if self.is_root() && self.answers.has_room() {
-            self.answers.reads.insert((self.cursor_moves, object.tag(), object), cursor);
+            self.answers.reads.note(self.cursor_moves, object, cursor);
         }
     }
 
     /// Corrects the position of the reads that the function has made after `cursor_moves` (J4).
     pub(crate) fn move_reads_after(&mut self, cursor_moves: u32, to: SeqNum) {
-        let later =
-            self.answers.reads.iter_mut().rev().take_while(|((at, ..), _)| *at > cursor_moves);
-        later.for_each(|(_, cursor)| *cursor = to);
+        self.answers.reads.move_after(cursor_moves, to);
     }
 
     /// Remembers the length of a value whose ranges the function writes (C6).
@@ -559,12 +558,11 @@ impl<O: Ops> Attempt<O> {
         // checkpoint.
         let is_earlier = |key: &(u32, Object)| key.0 <= self.cursor_moves;
         let mut versions = Versions::after(&self.ops, &history.reads);
-        for ((at, _, object), cursor) in
-            self.answers.reads.iter().filter(|it| it.0.0 <= self.cursor_moves)
+        for (at, object, cursor) in self.answers.reads.iter().filter(|it| it.0 <= self.cursor_moves)
         {
-            let key = &(*at, object.clone());
+            let key = &(at, object.clone());
             let read =
-                versions.next(&self.ops, key, halfmoon_read::read_at(self, &key.1, *cursor).await?);
+                versions.next(&self.ops, key, halfmoon_read::read_at(self, &key.1, cursor).await?);
             size.add(&key.1, &read);
             if !size.fits() {
                 return Ok(None);

@@ -120,12 +120,12 @@ pub async fn begun<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult<u
 /// The object that has the number of a table's last noted export.
 #[must_use]
 pub fn last_noted(table: &str) -> Object {
-    Object { table: EXPORTS.to_owned(), key: table.into() }
+    Object { table: EXPORTS.into(), key: table.as_bytes().into() }
 }
 
 /// The object that has the number of the last export of a table that has begun.
 fn last_begun(table: &str) -> Object {
-    Object { table: EXPORTS.to_owned(), key: format!("{table} begun").into() }
+    Object { table: EXPORTS.into(), key: format!("{table} begun").into_bytes().into() }
 }
 
 async fn number_in<O: Ops>(ops: &O, object: &Object, at: SeqNum) -> ProtocolResult<u64, O> {

@@ -25,6 +25,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 
 use halfmoon_wire::{Condition, LocalId, SeqNum, Tag};
+use hashbrown::HashTable;
 
 use crate::change::Writes;
 use crate::payload::Stored;
@@ -41,8 +42,9 @@ const BYTES_MAX: usize = 8 * 1024 * 1024;
 #[derive(Debug)]
 pub struct PendingCommit {
     local: LocalId,
-    /// The writes, in the order of the tags of their objects.
-    writes: Vec<(Tag, Object, Option<Stored>)>,
+    writes: Writes,
+    /// The tag of each write with its index, by that tag.
+    tags: HashTable<(Tag, usize)>,
     /// No later time than this was told to its call, apart from those of the log, in ns since 1970.
     now_ns: u64,
     fate: Cell<Fate>,
@@ -104,13 +106,13 @@ impl PendingCommit {
         self.writes_with(tag).next().is_some()
     }
 
-    fn writes_with(&self, tag: Tag) -> impl Iterator<Item = &(Tag, Object, Option<Stored>)> {
-        let first = self.writes.partition_point(|(own, ..)| *own < tag);
-        self.writes[first..].iter().take_while(move |(own, ..)| *own == tag)
+    fn writes_with(&self, tag: Tag) -> impl Iterator<Item = &(Object, Option<Stored>)> {
+        let found = self.tags.iter_hash(tag.0).filter(move |(own, _)| *own == tag);
+        found.map(|(_, index)| &self.writes[*index])
     }
 
     fn bytes(&self) -> usize {
-        self.writes.iter().flat_map(|(.., value)| value).map(Stored::inline_bytes).sum()
+        self.writes.iter().flat_map(|(_, value)| value).map(Stored::inline_bytes).sum()
     }
 
     fn settle(&self, fate: Fate) {
@@ -249,9 +251,10 @@ impl<'a> Listing<'a> {
         writes: Writes,
         now_ns: u64,
     ) -> Self {
-        let mut writes =
-            Vec::from_iter(writes.into_iter().map(|(object, value)| (object.tag(), object, value)));
-        writes.sort_unstable_by_key(|(tag, ..)| *tag);
+        let mut tags = HashTable::with_capacity(writes.len());
+        for (index, tag) in writes.iter().map(|(object, _)| object.tag()).enumerate() {
+            tags.insert_unique(tag.0, (tag, index), |(tag, _): &(Tag, _)| tag.0);
+        }
         premises.reads.sort_unstable_by_key(|(tag, _)| *tag);
         let mut followed =
             Vec::from_iter(premises.reads.iter().filter_map(|(_, read)| match read {
@@ -261,7 +264,7 @@ impl<'a> Listing<'a> {
         followed.sort_unstable_by_key(|commit| commit.local.0);
         followed.dedup_by_key(|commit| commit.local);
         let (fate, wakers) = (Cell::new(Fate::Pending), RefCell::default());
-        let commit = Rc::new(PendingCommit { local, writes, now_ns, fate, wakers });
+        let commit = Rc::new(PendingCommit { local, writes, tags, now_ns, fate, wakers });
 
         let mut pending = all.borrow_mut();
         pending.objects += commit.writes.len() + premises.reads.len();
@@ -285,15 +288,16 @@ impl Drop for Listing<'_> {
 }
 
 impl Predecessors {
-    /// The last of these commits that writes an object, and its value. `None`: the object is deleted.
+    /// The last of these commits that writes an object with this tag, and its value. `None`: the object is
+    /// deleted.
     pub(crate) fn last_write(
         &self,
+        tag: Tag,
         object: &Object,
     ) -> Option<(&Rc<PendingCommit>, Option<&Stored>)> {
-        let tag = object.tag();
         self.0.iter().rev().find_map(|commit| {
-            let written = commit.writes_with(tag).find(|(_, name, _)| name == object)?;
-            Some((commit, written.2.as_ref()))
+            let written = commit.writes_with(tag).find(|(name, _)| name == object)?;
+            Some((commit, written.1.as_ref()))
         })
     }
 

@@ -12,8 +12,8 @@ use crate::ops::Value as _;
 use crate::reread::Look;
 use crate::transaction::Frame;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Stop, Switching, TableSpec, fence,
-    halfmoon_read, switching, transaction,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Stop, Switching, TableSpec, external,
+    fence, halfmoon_read, switching, transaction,
 };
 
 impl<O: Ops> Attempt<O> {
@@ -24,8 +24,12 @@ impl<O: Ops> Attempt<O> {
         table: &TableSpec,
         keys: &[&[u8]],
     ) -> ProtocolResult<O::Value, O> {
-        let objects = keys.iter().map(|key| self.object(table, key));
-        let objects = objects.collect::<Result<Vec<_>, _>>()?;
+        // The longest key stands for all in the checks.
+        let longest = keys.iter().max_by_key(|key| key.len());
+        let name = longest.map(|key| self.object(table, key)).transpose()?.map(|it| it.table);
+        let object =
+            |key: &&[u8]| Object { table: name.clone().unwrap_or_default(), key: (*key).into() };
+        let objects = Vec::from_iter(keys.iter().map(object));
         let is_log_free = self.transaction.is_some() || table.is_in_log();
         if !is_log_free || !self.fits_reread(keys.len()) {
             self.end_batch().await?;
@@ -58,7 +62,7 @@ impl<O: Ops> Attempt<O> {
         table: &TableSpec,
         objects: Vec<Object>,
     ) -> ProtocolResult<Vec<Option<O::Value>>, O> {
-        transaction::wait_if_due(self, None).await?;
+        transaction::before_reads(self, &objects).await?;
         let frame = self.transaction.as_ref().map(|open| &open.frame);
         let cursor = frame.map_or(self.point.cursor, Frame::reads_log_at);
 
@@ -86,8 +90,12 @@ impl<O: Ops> Attempt<O> {
             let value = match if is_known { None } else { found.next().flatten() } {
                 Some(value) if broken!(ReadManyForgotten) => value,
                 Some(value) => {
-                    transaction::note_read(self, &object)?; // G1
-                    values.push(self.seen(table, &object, cursor, value));
+                    let exists = external::exists(table, value.as_ref());
+                    transaction::note_read(self, &object, Some(exists))?; // G1
+                    values.push(match self.transaction {
+                        Some(_) => external::from_log(table, value),
+                        None => self.seen(table, &object, cursor, value),
+                    });
                     self.note_read(object, cursor);
                     continue;
                 }

@@ -205,6 +205,16 @@ pub trait Ops {
         crate::INLINE_MAX_BYTES
     }
 
+    /// Lets other attempts go on for a moment.
+    fn give_way(&self) -> impl Future<Output = ()> {
+        async {}
+    }
+
+    /// A run that asks for more objects than this is wide (T11 in [`crate::transaction`]). Tests lower it.
+    fn narrow_reads_max(&self) -> usize {
+        crate::narrow::READS_MAX
+    }
+
     /// The last record of a sub-stream at or before `max`, among those that the local index shows now. It
     /// shows none of a sub-stream whose records are all trimmed, and none from before it has begun anew.
     fn latest(

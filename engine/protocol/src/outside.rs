@@ -28,26 +28,61 @@ use crate::{
     switching, watch,
 };
 
-/// The most objects of a table that [`begin_writes`] takes at once.
-const fn writes_max(table: &TableSpec) -> usize {
-    if table.watched { narrow::WRITES_MAX / 2 } else { narrow::WRITES_MAX }
+/// The most writes of a record from outside, with marks, since version 13. With the least `log_table_mib`,
+/// the sequencer still takes so many.
+const WIDE_WRITES_MAX: usize = 480;
+
+/// Whether the writes to a table go into records with more than the [`narrow`] number of tags.
+pub fn is_wide(ops: &impl Ops, table: &TableSpec) -> bool {
+    ops.has_checked_writes() && table.is_in_log()
 }
 
-/// Divides writes into the parts that [`begin_writes`] takes. For a feed, their values have to fit into the
-/// record.
-pub fn parts<'a, V: Value>(
+/// The number of objects of a table that make so many writes.
+const fn objects_in(writes: usize, table: &TableSpec) -> usize {
+    if table.watched { writes / 2 } else { writes }
+}
+
+/// The most objects of a table that [`begin_writes`] takes at once.
+fn writes_max(ops: &impl Ops, table: &TableSpec) -> usize {
+    objects_in(if is_wide(ops, table) { WIDE_WRITES_MAX } else { narrow::WRITES_MAX }, table)
+}
+
+/// Divides writes into the parts that [`begin_writes`] takes. The values of a part have to fit into its
+/// record, unless they are few, and no feed shows them.
+pub fn parts<'a, O: Ops>(
+    ops: &O,
     table: &TableSpec,
-    mut writes: &'a [(Object, Option<V>)],
-) -> impl Iterator<Item = &'a [(Object, Option<V>)]> {
+    mut writes: &'a [(Object, Option<O::Value>)],
+) -> impl Iterator<Item = &'a [(Object, Option<O::Value>)]> {
+    let max = writes_max(ops, table);
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fitting = writes.iter().take(writes_max(table)).take_while(|(object, value)| {
+        let fitting = writes.iter().take(max).enumerate().take_while(|(index, (object, value))| {
             let len = value.as_ref().map(Value::len_bytes).filter(|len| *len <= INLINE_MAX_BYTES);
             bytes += write_bytes(object, len.unwrap_or(0));
-            !table.has_feed || bytes <= WRITES_MAX_BYTES
+            let is_few = *index < objects_in(narrow::WRITES_MAX, table);
+            is_few && !table.has_feed || bytes <= WRITES_MAX_BYTES
         });
         writes.split_off(..fitting.count()).filter(|part| !part.is_empty())
     })
+}
+
+/// Like [`read`], for many objects of one table.
+pub async fn read_many<O: Ops>(
+    ops: &O,
+    table: &TableSpec,
+    objects: &[&Object],
+    at: SeqNum,
+) -> ProtocolResult<Vec<Option<O::Value>>, O> {
+    let short = match table.is_in_log() {
+        true => ops.short_values(objects, at).await.map_err(Stop::Ops)?,
+        false => vec![None; objects.len()],
+    };
+    let reads = objects.iter().zip(short).map(async |(object, short)| match short {
+        Some(value) => Ok(external::from_log(table, value)),
+        None => read(ops, table, object, at).await,
+    });
+    ops.all(reads).await
 }
 
 /// Reads an object. If the log alone has it, this is its value at the position `at`.
@@ -100,7 +135,7 @@ async fn begin_if<O: Ops>(
     conditions: Vec<Condition>,
 ) -> ProtocolResult<Option<Option<WriteRank>>, O> {
     let append = async |writes| change::append(ops, Body::Change { writes }, conditions, at).await;
-    assert_rule!(objects.len() <= writes_max(table), "D1: a record has a tag for each object");
+    assert_rule!(objects.len() <= writes_max(ops, table), "D1: a record has a tag for each object");
     let rank_at = |cursor| WriteRank { cursor, counter: 0, instance: InstanceId(ops.nonce()) };
     if table.effective() == Protocol::Unlogged {
         return Ok(Some(Some(rank_at(SeqNum(ops.clock_ns()))))); // U2

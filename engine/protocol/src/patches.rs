@@ -95,7 +95,7 @@ impl<O: Ops> Attempt<O> {
         let Some(len) = len else { return Ok(None) };
 
         if !broken!(RangeIsNoRead) {
-            transaction::note_read(self, object)?; // P2
+            transaction::note_read(self, object, None)?; // P2
         }
         if !broken!(RangeNotInHistory) {
             self.note_len(object.clone(), len);
@@ -237,7 +237,7 @@ pub(crate) async fn load<O: Ops>(
     let fits = patches.iter().try_fold(stored.len_bytes(), next_len).is_some();
     let is_other = |basis: Basis| basis.digest != stored.digest();
     if !fits || patched.basis.is_some_and(is_other) && !halfmoon_wire::broken!(DigestUnchecked) {
-        return Err(Fault::UnfitPatch { table: object.table.as_str().into() }.into());
+        return Err(Fault::UnfitPatch { table: (*object.table).into() }.into());
     }
     Ok(stored.patched(&patches))
 }

@@ -5,10 +5,10 @@
 //! encoding:  floor? u64 | count u32 | (tag u64, position u64, exists u8) …
 //! ```
 
-use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use halfmoon_wire::{DecodeError, Reader, SeqNum, Tag, Writer};
+use rustc_hash::FxHashMap;
 
 /// The most objects in a read set. Its encoding then has about half a MiB.
 const OBJECTS_MAX: usize = 32 * 1024;
@@ -29,7 +29,7 @@ pub(crate) struct LastRead {
 /// The objects that an instance has read. A copy is cheap until one of the two changes.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReadSet {
-    objects: Option<Rc<BTreeMap<Tag, LastRead>>>,
+    objects: Option<Rc<FxHashMap<Tag, LastRead>>>,
     /// Set once the set was full. Every other object then counts as read at this position. So a write may be
     /// refused in vain, but no update is lost.
     floor: Option<SeqNum>,
@@ -91,17 +91,20 @@ impl ReadSet {
     pub fn encode(&self, out: &mut Writer<'_>) {
         out.option(self.floor, |out, floor| _ = out.seq(floor));
         out.u32(u32::try_from(self.len()).unwrap_or(u32::MAX));
-        for (object, read) in self.iter() {
+        let mut all = Vec::from_iter(self.iter());
+        all.sort_unstable_by_key(|(object, _)| *object);
+        for (object, read) in all {
             out.u64(object.0).seq(read.at).u8(read.exists.into());
         }
     }
 
     /// Parses an encoding. An empty set has none.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let (floor, mut all) = (reader.option(Reader::seq)?, BTreeMap::new());
+        let (floor, mut all) = (reader.option(Reader::seq)?, FxHashMap::default());
+        let mut last = None;
         for _ in 0..reader.count(OBJECTS_MAX)? {
             let object = Tag(reader.u64()?);
-            if all.last_key_value().is_some_and(|(last, _)| *last >= object) {
+            if last.replace(object) >= Some(object) {
                 return Err(reader.invalid_value(object.0));
             }
             all.insert(object, LastRead { at: reader.seq()?, exists: reader.flag()?, stretch: 0 });

@@ -27,6 +27,7 @@
 mod access;
 mod claims;
 mod fair;
+mod meetings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -42,6 +43,7 @@ pub(crate) use claims::check_claim;
 pub use claims::{CLAIM_MAX_NS, CLAIMS_MAX, ClaimRecord};
 use claims::{Claim, Claims};
 pub use fair::{FairReservation, Line, Place, ReservationIo};
+use meetings::Meetings;
 
 /// The shortest time for which a reservation lasts, in ns. This is many times as long as a commit takes on a
 /// busy machine. If a transaction hangs, the others wait for at least this long.
@@ -85,6 +87,13 @@ pub trait Reservation {
         &mut self,
         objects: impl Iterator<Item = (&'a Object, Access)> + Clone,
     ) -> impl Future<Output = Result<(), Self::Error>>;
+
+    /// Notes that a wide run has lost for an object of a table. `place` stands for its function and that
+    /// table.
+    fn note_meeting(&self, place: Tag);
+
+    /// Whether that has happened lately.
+    fn has_met(&self, place: Tag) -> bool;
 
     /// Lets the next transaction have the objects, because it can follow the commit of this one.
     fn hand_on(&mut self);
@@ -162,6 +171,7 @@ pub struct Reservations {
     last_arrival: u64,
     /// The number of records that other engines have appended.
     foreign_records: u64,
+    meetings: Meetings,
 }
 
 impl Queue {
@@ -219,9 +229,9 @@ impl Reservations {
     /// The reservations of this incarnation of an engine.
     #[must_use]
     pub fn new(engine: NodeId, incarnation: Incarnation) -> Self {
-        let (tickets, queues, ends) = Default::default();
+        let (tickets, queues, ends, meetings) = Default::default();
         let claims = Claims::new(engine, incarnation);
-        Self { tickets, queues, ends, claims, last_arrival: 0, foreign_records: 0 }
+        Self { tickets, queues, ends, claims, last_arrival: 0, foreign_records: 0, meetings }
     }
 
     const fn next_arrival(&mut self) -> Arrival {
@@ -254,6 +264,24 @@ impl Reservations {
         self.queues.get(&object).is_some_and(|queue| {
             let is_held = |it: Access| queue.holders[it as usize] > usize::from(held == Some(it));
             queue.rivals(access) > 0 || access.clashing().any(is_held)
+        })
+    }
+
+    /// Whether a holder has to wait for a further access. Those who have come later are not in its way.
+    fn is_taken_before(
+        &self,
+        arrival: Arrival,
+        object: Tag,
+        access: Access,
+        held: Option<Access>,
+    ) -> bool {
+        self.queues.get(&object).is_some_and(|queue| {
+            access.clashing().any(|it| {
+                let [queued, behind] =
+                    [&queue.queued, &queue.behind_claim].map(|all| all[it as usize].first());
+                queue.holders[it as usize] > usize::from(held == Some(it))
+                    || queued.into_iter().chain(behind).any(|other| *other < arrival)
+            })
         })
     }
 
@@ -301,7 +329,9 @@ impl Reservations {
         if request.needs_turn
             || !may_go_on
             || held.len() + added > self.claims.objects_max()
-            || missing.iter().any(|(object, access, held)| self.is_taken(*object, *access, *held))
+            || missing.iter().any(|(object, access, held)| {
+                self.is_taken_before(arrival, *object, *access, *held)
+            })
         {
             return false;
         }

@@ -76,7 +76,7 @@ pub async fn exists<O: Ops>(
     key: &[u8],
     at: SeqNum,
 ) -> ProtocolResult<bool, O> {
-    let object = Object { table: table.name.clone(), key: key.to_vec() };
+    let object = Object { table: table.name.as_str().into(), key: key.into() };
     if table.is_exported() {
         return Ok(outside::read(ops, table, &object, at).await?.is_some());
     }

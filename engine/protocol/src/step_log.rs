@@ -490,8 +490,8 @@ pub(crate) fn collision<V, E>(wanted: InstanceId, found: InstanceId, seq: SeqNum
 pub(crate) fn tags_of(writes: &[(Object, Option<Stored>)]) -> impl Iterator<Item = Tag> {
     let has_table = |table| writes.iter().any(|(object, _)| object.table == table);
     let of_tables = [
-        has_table(wait::TABLE).then(tag::waits),
-        has_table(halfmoon_wire::feed::TABLE).then(tag::feeds),
+        has_table(wait::TABLE.into()).then(tag::waits),
+        has_table(halfmoon_wire::feed::TABLE.into()).then(tag::feeds),
     ];
     writes.iter().map(|(object, _)| object.tag()).chain(of_tables.into_iter().flatten())
 }

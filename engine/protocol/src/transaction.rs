@@ -5,8 +5,8 @@
 //! again at a later position. In this module, a *run* is one execution of the body, not the run of a root.
 //!
 //! - T1. The commit record says where the body read. So another attempt runs the body once, at that position.
-//! - T2. A transaction leaves no record if its first run buffered no writes, and no log-free write came
-//!   before it. After a conflict there is always a record, even if there is nothing to write.
+//! - T2. A transaction leaves no record if its first run buffered no writes and was not wide, and no log-free
+//!   write came before it. After a conflict there is always a record, even if there is nothing to write.
 //! - T3. The commit record has the number of its transaction within the instance. Otherwise, a transaction
 //!   that left no record could take a later transaction's record for its own.
 //! - T4. A run of the body that did not commit has not happened. So the next run gives its calls and its
@@ -28,12 +28,17 @@
 //! - T10. After a lost run, the function is told at once. The next run waits for its reservation only when it
 //!   reads an object that others want, or before it learns anything but values. It then moves to the end of
 //!   the log, unless that has changed what it has read. So others hardly wait for the function.
+//! - T11. A run is *wide* once it asks for more objects than a narrow record can depend on, unless its
+//!   function only reads. Every attempt comes to that read, and then needs a record. So from there on, a
+//!   first run may wait and move as in T10, while it has learnt nothing but values. It does so for a table
+//!   in which a wide run of its function has lost lately. So batches that meet run once.
 //!
 //! `patches.rs` has the rules for changes of large values, and [`crate::following`] those for a body that
 //! reads what is not in the log yet.
 
 mod commit;
 mod frame;
+mod moves;
 mod objects;
 mod writes;
 
@@ -43,11 +48,12 @@ use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, FIRST_REREAD, Followed};
 use crate::reread::Look;
-use crate::reservations::{Access, NARROW_OBJECTS_MAX, Reservation};
-use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop};
+use crate::reservations::Reservation;
+use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused};
 pub use frame::Frame;
 use frame::Sight;
 pub(crate) use frame::{Buffered, Whole, admit_write, change, note_read, read, write};
+pub(crate) use moves::{before_reads, wait_if_due};
 
 /// The outcome of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -71,12 +77,14 @@ pub(crate) struct Open<V> {
 pub(crate) struct Run {
     /// The number of the transaction within the instance.
     transaction: u32,
-    /// Whether this is the first run of the body.
+    /// Whether this is the first run of the body, and has not waited (T11).
     is_first: bool,
     /// This run reads at this position in the log, or at a later one.
     cursor: SeqNum,
     /// The number of lost runs that have followed other commits.
     lost_following: u8,
+    /// How often the first run has moved (T11).
+    moves: u8,
     /// [`Attempt::calls`] before the transaction.
     calls: u32,
     /// [`Attempt::draws`] before the transaction.
@@ -97,7 +105,16 @@ impl Run {
     pub(crate) fn anew<O: Ops>(attempt: &Attempt<O>, cursor_moves: u32) -> Self {
         let (transaction, cursor) = (FIRST_REREAD + cursor_moves, attempt.point.cursor);
         let Attempt { calls, draws, .. } = *attempt;
-        Self { transaction, is_first: false, cursor, lost_following: 0, calls, draws, cursor_moves }
+        Self {
+            transaction,
+            is_first: false,
+            cursor,
+            lost_following: 0,
+            moves: 0,
+            calls,
+            draws,
+            cursor_moves,
+        }
     }
 
     /// This run, in an attempt that has just come to its stretch.
@@ -163,7 +180,8 @@ pub(crate) async fn begin_run<O: Ops>(
 
     let recorded = recorded(attempt, run.transaction).await?;
     attempt.to_reserve.take_if(|_| recorded.is_some());
-    let frame = match recorded {
+    let may_move = run.is_first && recorded.is_none();
+    let mut frame = match recorded {
         Some(Recorded::Commit { seq, cursor, followed: Some(Followed { earliest_now_ns }) }) => {
             let earliest_now_ns = if broken!(TimeUnrecorded) { 0 } else { earliest_now_ns };
             Frame::new(cursor, Sight::Replay(seq), earliest_now_ns)
@@ -184,6 +202,7 @@ pub(crate) async fn begin_run<O: Ops>(
     };
 
     attempt.forget_later_answers();
+    frame.may_move = may_move && !attempt.is_before_checkpoint();
     attempt.cursor_moves += 1;
     if let (Some(reservation), None) = (&mut attempt.reservation, &attempt.to_reserve) {
         reservation.begin_run();
@@ -191,56 +210,6 @@ pub(crate) async fn begin_run<O: Ops>(
 
     attempt.transaction = Some(Open { frame, own: Some(run) });
     Ok(BeginTransaction::Run)
-}
-
-/// Lets a run that may still move wait for its reservation, if it is time for that (T10). The body is about
-/// to read `next`. `None`: it is about to learn more than one value.
-pub(crate) async fn wait_if_due<O: Ops>(
-    attempt: &mut Attempt<O>,
-    next: Option<&Object>,
-) -> ProtocolResult<(), O> {
-    let Some(objects) = &attempt.to_reserve else { return Ok(()) };
-    let is_wanted =
-        |(object, access): &(Object, Access)| commit::is_wanted(attempt, (object, *access));
-    let is_due = match next {
-        // Each read would search all objects.
-        Some(_) if objects.len() > NARROW_OBJECTS_MAX => true,
-        Some(next) => {
-            let earlier = objects.iter().find(|(object, _)| object == next);
-            commit::is_wanted(attempt, (next, earlier.map_or(Access::Read, |(_, access)| *access)))
-                || !objects.iter().any(is_wanted)
-        }
-        None => !broken!(MovesAfterTime),
-    };
-    if is_due { Box::pin(wait_and_move(attempt, next)).await } else { Ok(()) }
-}
-
-async fn wait_and_move<O: Ops>(
-    attempt: &mut Attempt<O>,
-    next: Option<&Object>,
-) -> ProtocolResult<(), O> {
-    let Attempt { ops, transaction, reservation, to_reserve, .. } = attempt;
-    let (Some(Open { frame, own: Some(run) }), Some(reservation)) = (transaction, reservation)
-    else {
-        return Ok(());
-    };
-    let objects = to_reserve.take().unwrap_or_default();
-    // Both runs together may have too many objects. Then the last reads of the earlier one are left out.
-    let earlier = objects.iter().map(|(object, access)| (object, *access));
-    let all = next.map(|it| (it, Access::Read)).into_iter().chain(frame.objects()).chain(earlier);
-    reservation.reserve(all).await.map_err(Stop::Ops)?;
-    let pending = (!run.may_follow()).then(|| ops.pending().borrow().predecessors());
-    if let Some(commits) = pending.flatten() {
-        ops.until_settled(&commits).await;
-    }
-
-    let is_unchanged = ops.pending().borrow().are_unchanged(ops, &frame.versions());
-    if is_unchanged || broken!(MovesOverChange) {
-        let Frame { cursor, sight, earliest_now_ns, .. } = new_frame(ops, *run);
-        (frame.cursor, frame.sight, frame.earliest_now_ns) = (cursor, sight, earliest_now_ns);
-    }
-    reservation.begin_run();
-    Ok(())
 }
 
 /// What happens to the buffered writes when the body ends.
@@ -321,6 +290,7 @@ fn first_run<O: Ops>(attempt: &mut Attempt<O>) -> Run {
         is_first: true,
         cursor: attempt.point.cursor,
         lost_following: 0,
+        moves: 0,
         calls: attempt.calls,
         draws: attempt.draws,
         cursor_moves: attempt.cursor_moves,

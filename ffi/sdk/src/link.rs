@@ -4,7 +4,8 @@
 //! meanwhile. Both kinds use the same `async` code. For the first kind, each wait blocks the thread. So its
 //! futures are never pending, and [`ready`] gets their results at once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -98,12 +99,11 @@ pub(crate) fn ready<T>(operation: impl Future<Output = T>) -> T {
 /// The channel to the engine, and what is under way on it.
 pub(crate) struct Link {
     port: Port,
-    /// Answers that were not taken yet.
+    /// Answers that were not taken yet, except for [`Answer::Done`]. A transaction may get thousands of
+    /// those.
     answers: BTreeMap<u64, Answer>,
-    /// Requests without an answer, with the buffer that has to be kept for each.
-    unanswered: BTreeMap<u64, Option<Draft>>,
-    /// The requests in `unanswered` for whose answers nobody waits.
-    posted: BTreeSet<u64>,
+    /// In the order of their ids.
+    unanswered: VecDeque<Request>,
     /// The buffer of the last result. It is kept until the next invocation, unless the engine releases it.
     result: Option<Draft>,
     /// Why the engine has ended this attempt, if it has.
@@ -114,6 +114,15 @@ pub(crate) struct Link {
     owes_undo: bool,
     pub(crate) flaws: Flaws,
     pub(crate) refusals: Refusals,
+}
+
+/// A request without an answer.
+struct Request {
+    id: u64,
+    /// The buffer that has to be kept until then.
+    draft: Option<Draft>,
+    /// Whether nobody waits for the answer.
+    is_posted: bool,
 }
 
 /// Why a function has to be attempted again, and after how long.
@@ -128,8 +137,7 @@ impl Link {
         Self {
             port,
             answers: BTreeMap::new(),
-            unanswered: BTreeMap::new(),
-            posted: BTreeSet::new(),
+            unanswered: VecDeque::new(),
             result: None,
             end_reason: None,
             retry: None,
@@ -205,7 +213,7 @@ impl Link {
             let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
             let others_may_free = sender.has_other_invocations() && waited < ROOM_WAIT_MAX;
             let engine_will_free =
-                sender.has_lent() || self.unanswered.values().any(Option::is_some);
+                sender.has_lent() || self.unanswered.iter().any(|it| it.draft.is_some());
             if !engine_will_free && !others_may_free {
                 return Err(self.refusals.note(no_room));
             }
@@ -244,8 +252,8 @@ impl Link {
 
         match self.port.sender().ask(operation) {
             Ok(id) => {
-                let kept = draft.filter(|_| !is_write);
-                self.unanswered.insert(id, kept);
+                let draft = draft.filter(|_| !is_write);
+                self.unanswered.push_back(Request { id, draft, is_posted: false });
                 Ok(id)
             }
             Err(error) => {
@@ -308,8 +316,7 @@ impl Link {
         self.owes_undo = false;
         // If the channel is broken, the next operation finds that out.
         if let Ok(id) = self.port.sender().ask(&Operation::NoteUndo) {
-            self.unanswered.insert(id, None);
-            self.forget(id);
+            self.unanswered.push_back(Request { id, draft: None, is_posted: true });
         }
     }
 
@@ -366,13 +373,27 @@ impl Link {
                     answer => Ok(answer),
                 };
             }
+            if self.find(id).is_none() {
+                return Ok(Answer::Done);
+            }
             self.receive().await?;
+        }
+    }
+
+    /// The index of a request without an answer. Most answers come in order.
+    fn find(&self, id: u64) -> Option<usize> {
+        match self.unanswered.front()?.id.cmp(&id) {
+            Ordering::Less => self.unanswered.binary_search_by_key(&id, |it| it.id).ok(),
+            Ordering::Equal => Some(0),
+            Ordering::Greater => None,
         }
     }
 
     /// Notes that nobody waits for the answer to the request that was just sent.
     pub(crate) fn forget(&mut self, id: u64) {
-        self.posted.insert(id);
+        if let Some(index) = self.find(id) {
+            self.unanswered[index].is_posted = true;
+        }
     }
 
     /// Sends an operation and waits for its answer.
@@ -395,8 +416,8 @@ impl Link {
                     self.end_reason = Some(reason);
                 }
                 // This also drops the draft of the request, and so frees its buffer.
-                if self.unanswered.remove(&id).is_some() {
-                    if !self.posted.remove(&id) {
+                if let Some(request) = self.find(id).and_then(|it| self.unanswered.remove(it)) {
+                    if !request.is_posted && !matches!(answer, Answer::Done) {
                         self.answers.insert(id, answer);
                     } else if let Answer::Refused { code, text } = answer {
                         // The function has gone on as if this had succeeded.

@@ -44,15 +44,15 @@ impl ExternalLedger {
         };
 
         for (object, value) in entry.writes() {
-            let Some(objects) = self.unexported.get_mut(&object.table) else { continue };
+            let Some(objects) = self.unexported.get_mut(&*object.table) else { continue };
             if value.is_some() {
-                objects.entry(object.key.clone()).or_default().push(record.seq());
+                objects.entry(object.key.to_vec()).or_default().push(record.seq());
                 continue;
             }
 
-            let row = self.ranks.get(&(object.table.clone(), object.key.clone()));
+            let row = self.ranks.get(&(object.table.to_string(), object.key.to_vec()));
             let exported = row.map(|rank| rank.write.cursor);
-            let last = objects.remove(&object.key).and_then(|mut writes| writes.pop());
+            let last = objects.remove(&*object.key).and_then(|mut writes| writes.pop());
             let what =
                 || format!("{object:?} is written at {last:?}, and exported at {exported:?}");
             if last > exported {

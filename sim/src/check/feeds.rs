@@ -85,14 +85,14 @@ impl FeedLedger {
                 if let Stored::Inline(bytes) = it { Some(bytes.clone()) } else { None }
             };
             let value = value.map(inline);
-            if let Some(table) = self.tables.get_mut(&object.table) {
+            if let Some(table) = self.tables.get_mut(&*object.table) {
                 table
                     .commits
                     .entry(seq)
                     .or_insert((time_ns, Vec::new()))
                     .1
-                    .push((object.key.clone(), value));
-            } else if object.table == feed::TABLE {
+                    .push((object.key.to_vec(), value));
+            } else if *object.table == *feed::TABLE {
                 let after = value.flatten().map(|value| feed::begins_after(seq, &value));
                 self.judge_step(&String::from_utf8_lossy(&object.key), after, record)?;
             }

@@ -140,7 +140,7 @@ impl WaitLedger {
     /// Whether the promise of a root has a mark: it is resolved, and no engine has told the root yet.
     pub(crate) fn has_mark(&self, root: InstanceId) -> bool {
         let (table, key) = (format!("default/{PROMISES}"), root.0.to_le_bytes().to_vec());
-        self.keys.contains(&wait::mark(&Object { table, key }).key)
+        self.keys.contains(&*wait::mark(&Object { table: table.into(), key: key.into() }).key)
     }
 
     /// The roots that are listed as failed.
@@ -238,11 +238,11 @@ impl WaitLedger {
     fn note_writes(&mut self, entry: &Entry) -> Result<Option<State>, Finding> {
         let mut rest = None;
         for (object, value) in entry.writes() {
-            if object.table == wait::TABLE && value.is_some() && object.key[0] != wait::SCHEDULE {
+            if *object.table == *wait::TABLE && value.is_some() && object.key[0] != wait::SCHEDULE {
                 rest = Due::parse(&object.key).map(|due| due.queue.state).or(rest);
-                self.keys.insert(object.key.clone());
-            } else if object.table == wait::TABLE {
-                self.keys.remove(&object.key);
+                self.keys.insert(object.key.to_vec());
+            } else if *object.table == *wait::TABLE {
+                self.keys.remove(&*object.key);
             } else if object.table.ends_with(PROMISES)
                 && let (Ok(key), Some(value)) = (object.key[..].try_into(), value)
             {

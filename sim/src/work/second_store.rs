@@ -121,10 +121,10 @@ impl SecondStore {
             return Ok(());
         }
         let Ok(entry) = Entry::decode(record.payload()) else { return Ok(()) };
-        for (object, value) in entry.writes().filter(|(object, _)| object.table == EXPORTS) {
+        for (object, value) in entry.writes().filter(|(object, _)| *object.table == *EXPORTS) {
             if let Some(Stored::Inline(exports)) = value {
                 let exports = decode_number(Some(exports), 0).cast_unsigned();
-                self.noted.borrow_mut().insert(object.key.clone(), exports);
+                self.noted.borrow_mut().insert(object.key.to_vec(), exports);
             }
         }
 

@@ -10,8 +10,8 @@ type ProgramResult<T> = Result<T, Stopped>;
 /// The function that writes the second half of the copies, in its caller's transaction.
 pub(super) const COPIER: &str = "write-copies";
 
-/// So many writes are packed, and their bases take two requests.
-const COPIES: u8 = 70;
+/// So many reads make a run wide, and their bases take two requests. So many writes are packed.
+const COPIES: u8 = 100;
 const TABLES: [&str; 2] = [SHARED, "signals"];
 
 fn key(counter: u8, copy: u8) -> Vec<u8> {

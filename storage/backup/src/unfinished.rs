@@ -110,12 +110,13 @@ impl Counter {
             && has_tag(tag::waits())
             && let Ok(entry) = Entry::decode(record.payload())
         {
-            for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE)
+            for (object, value) in
+                entry.writes().filter(|(object, _)| *object.table == *wait::TABLE)
             {
                 if is_to_be_woken(&object.key) {
                     self.suspended += if value.is_some() { 1 } else { -1 };
                 } else if object.key.starts_with(&[wait::SCHEDULE]) {
-                    self.schedule_writes.push((object.key.clone(), value.is_some()));
+                    self.schedule_writes.push((object.key.to_vec(), value.is_some()));
                 }
             }
         }

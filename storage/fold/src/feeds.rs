@@ -48,7 +48,7 @@ impl Feeds {
             if record.tags().next_back().is_some_and(|last| last.tag() == of_feeds)
                 && let Ok(entry) = Entry::decode(record.payload())
             {
-                for (object, value) in entry.writes().filter(|(it, _)| it.table == feed::TABLE) {
+                for (object, value) in entry.writes().filter(|(it, _)| *it.table == *feed::TABLE) {
                     self.note(&object.key, Base::of(record.seq(), value));
                 }
             }

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
-    InstanceId, ObjectKey, RecordKind, RecordRef, Records, Retention, SeqNum, broken, registry, tag,
+    InstanceId, RecordKind, RecordRef, Records, Retention, SeqNum, broken, registry, tag,
 };
 
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
+use crate::last_writes::LastWrites;
 use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue, StampedNote, short_until};
 use crate::{Feeds, Outcome, Partition, StoreContents, TaskResult, Writes};
@@ -62,7 +63,7 @@ pub struct DecodedSlice {
 /// The effects of some records on one part.
 #[derive(Default)]
 struct Contents {
-    /// The writes in the order of the log, each as the key and the value of a base.
+    /// The last writes of each slice, each as the key and the value of a base. Later slices come later.
     writes: Vec<(Key, Vec<u8>)>,
     /// The Inits and Finishes in the order of the log.
     roots: Vec<RootRecord>,
@@ -145,10 +146,12 @@ impl Slice {
         let Self { records, partition, retention, feeds } = self;
         let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
         let mut decoded = DecodedSlice { partition, parts, latest_ns: 0 };
+        let mut writes = LastWrites::default();
         for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
-            decoded.add(&record, &retention, &feeds);
+            decoded.add(&record, &retention, &feeds, &mut writes);
             decoded.latest_ns = decoded.latest_ns.max(record.time_ns());
         }
+        writes.for_each(|key, base| decoded.part_of(&key).writes.push((key, base)));
         decoded
     }
 }
@@ -234,7 +237,13 @@ impl DecodedSlice {
 
     /// Adds a record. Clients of the log may also append records that no protocol has written. These are
     /// ignored.
-    fn add(&mut self, record: &RecordRef<'_>, retention: &Retention, feeds: &Feeds) {
+    fn add(
+        &mut self,
+        record: &RecordRef<'_>,
+        retention: &Retention,
+        feeds: &Feeds,
+        writes: &mut LastWrites,
+    ) {
         if record.kind() != RecordKind::Data {
             return;
         }
@@ -261,8 +270,7 @@ impl DecodedSlice {
 
         let mut is_tagged = record.tag_finder();
         for (object, value) in entry.writes().filter(|(object, _)| is_tagged(object.tag())) {
-            let key = key::base(ObjectKey { table: &object.table, key: &object.key });
-            self.part_of(&key).writes.push((key, Base::of(seq, value).encode()));
+            writes.add(object, &Base::of(seq, value));
         }
         feeds.pieces_of(record, &entry, |key, base| self.part_of(&key).pieces.push((key, base)));
 
@@ -309,33 +317,41 @@ impl Changes {
         writes.dedup_by(|(earlier, _), (last, _)| earlier == last);
 
         let ahead_upto = if broken!(NewerBaseUnread) { ahead_upto.prev() } else { ahead_upto };
-        let mut to_read = Vec::new();
-        for of_table in
-            writes.chunk_by_mut(|(one, _), (next, _)| key::table(one) == key::table(next))
-        {
-            let (from, upto) = key::values_of_table(&of_table[0].0);
+        let (mut to_read, mut bases) = (Vec::new(), Vec::with_capacity(writes.len()));
+        let mut writes = writes.into_iter().peekable();
+        while let Some((first, _)) = writes.peek() {
+            let (from, upto) = key::values_of_table(first);
             let has_values = !store.keys(&from, &upto, 1)?.is_empty() && !broken!(NamingBaseUnread);
-            for (key, base) in of_table {
-                let base = std::mem::take(base);
+            let table = key::table(first).to_owned();
+            while let Some((key, base)) = writes.next_if(|(key, _)| *key::table(key) == *table) {
                 if has_values || parse_own(&base).seq <= ahead_upto {
-                    to_read.push((key.clone(), base));
-                } else {
-                    self.write_base(key, None, base);
+                    to_read.push((key, base));
+                } else if self.replaces_base(&key, None, &base) {
+                    bases.push((key, Some(base)));
                 }
             }
         }
-        fetch_each(store, to_read, |key, base, found| self.write_base(&key, found, base))
+        fetch_each(store, to_read, |key, base, found| {
+            if self.replaces_base(&key, found, &base) {
+                bases.push((key, Some(base)));
+            }
+        })?;
+
+        // A tree is built much quicker from keys in order than by insertions.
+        let notes = std::mem::replace(&mut self.writes, Writes::from_iter(bases));
+        self.writes.extend(notes);
+        Ok(())
     }
 
-    /// Writes the base of an object, unless the store has this base or a newer one. That happens if the
-    /// records are folded again. `found` is what the store has.
-    fn write_base(&mut self, key: &Key, found: Option<&[u8]>, encoded: Vec<u8>) {
-        let new = parse_own(&encoded);
+    /// Whether the base of an object is to be written, and if so, adds its notes. The store may have this
+    /// base or a newer one, if the records are folded again. `found` is what the store has.
+    fn replaces_base(&mut self, key: &Key, found: Option<&[u8]>, encoded: &[u8]) -> bool {
+        let new = parse_own(encoded);
         let old = found.and_then(|stored| Base::parse(stored).ok());
         if let Some(old) = old {
             if old.seq >= new.seq {
                 self.keep_value_of(key, &old);
-                return;
+                return false;
             }
             for id in old.value.ids() {
                 self.unnamed.insert(key::value_of_base(key, id));
@@ -346,7 +362,7 @@ impl Changes {
         if new.value == BaseValue::Deleted {
             add_note(&mut self.writes, key::note(Kind::DeletionNote, new.seq.0, key));
         }
-        self.writes.insert(key.clone(), Some(encoded));
+        true
     }
 
     /// Removes the stored values that this base names from `unnamed`, because the store will have the base.

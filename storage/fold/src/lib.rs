@@ -53,6 +53,7 @@ mod delete;
 mod feeds;
 mod fold;
 pub mod key;
+mod last_writes;
 mod packed;
 mod partition;
 mod sweep;

@@ -146,7 +146,12 @@ impl<'a> Base<'a> {
             size_of::<ValueId>()
         };
         let mut bytes = Vec::with_capacity(Self::HEAD_BYTES + len);
-        let mut out = Writer(&mut bytes);
+        self.encode_into(&mut bytes);
+        bytes
+    }
+
+    pub(crate) fn encode_into(&self, bytes: &mut Vec<u8>) {
+        let mut out = Writer(bytes);
         out.seq(self.seq);
         match self.value {
             BaseValue::Deleted => out.u8(0),
@@ -158,7 +163,6 @@ impl<'a> Base<'a> {
                 out.raw(patch)
             }
         };
-        bytes
     }
 
     /// Whether a stored base is that of an object which is not deleted.

@@ -247,7 +247,7 @@ fn object_key(object: &Object) -> ObjectKey<'_> {
 
 /// An object of a function's table.
 fn object(key: u8) -> Object {
-    Object { table: "ns.t".to_owned(), key: vec![key] }
+    Object { table: "ns.t".into(), key: [key].into() }
 }
 
 fn inline(byte: u8) -> Stored {
@@ -437,7 +437,7 @@ fn a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base() 
 fn a_fold_reads_no_base_of_a_table_without_stored_values() {
     let mut store = Store::default();
     for table in ["ns.s", "ns.u", "ns.tt"] {
-        store.put_value(&Object { table: table.to_owned(), key: Vec::new() }, ValueId(1));
+        store.put_value(&Object { table: table.into(), key: Vec::new().into() }, ValueId(1));
     }
     let log: Vec<_> = (1..=9).map(|key| write(key.into(), key, Some(inline(key)))).collect();
     let reads = |ahead| store.clone().reads_of(fold_task_with(&log, 9, SeqNum(ahead)), Kind::Base);
@@ -457,7 +457,7 @@ fn a_replaced_binary_is_kept_for_any_suspended_root() {
     for root in 1..=8 {
         let mut store = Store::with_binaries(&[1, 2]);
         let key = wait::need(SeqNum(1), InstanceId(root)).to_vec();
-        let object = Object { table: wait::TABLE.to_owned(), key };
+        let object = Object { table: wait::TABLE.into(), key: key.into() };
         let need = entry(2, root, None, Body::Write { object, value: Some(inline(0)) });
         store.fold(&[deploy(1, 1, &[]), need, deploy(3, 2, &[1])], 3);
         store.delete_due(3);

@@ -169,13 +169,27 @@ fn count(ctx: &mut Ctx, key: &str) -> Result<()> {
 
 fn transact_widely(txn: &mut Txn<'_>) -> Result<()> {
     let keys = Vec::from_iter((0..300).map(|copy| format!("copy/{copy}")));
-    let copies = txn.read_many(BOOKS, &keys)?;
+    let mut tables = vec![(BOOKS, &keys[..])];
+    tables.extend(has_waits().then_some((PROMISES, &keys[..100])));
+
+    let mut copies = Vec::new();
+    for (table, keys) in &tables {
+        copies.extend(txn.read_many(table, keys)?);
+    }
     if copies.iter().any(|copy| copy.as_deref() != copies[0].as_deref()) {
         return Err("the copies of a wide transaction differ".into());
     }
     let count = one_more(txn.read(BOOKS, TRANSACTIONS)?.as_deref());
     txn.write(BOOKS, TRANSACTIONS, &count)?;
-    keys.iter().try_for_each(|key| txn.write(BOOKS, key, &count))
+    for (table, keys) in tables {
+        keys.iter().try_for_each(|key| txn.write(table, key, &count))?;
+    }
+    Ok(())
+}
+
+/// Whether this binary has functions that wait, and the watched table.
+fn has_waits() -> bool {
+    std::hint::black_box(&WAITS).ends_with(b"1")
 }
 
 fn one_more(counter: Option<&[u8]>) -> Vec<u8> {
@@ -493,7 +507,7 @@ fn main() {
         .function("books", halfmoon::json(books));
 
     let run = Function::new("run", halfmoon::json(run));
-    if !std::hint::black_box(&WAITS).ends_with(b"1") {
+    if !has_waits() {
         halfmoon::serve(app.function_with(run))
     }
     let app = app

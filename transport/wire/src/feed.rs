@@ -73,7 +73,7 @@ pub struct Piece {
 /// The object that says whether the feed of a table is open.
 #[must_use]
 pub fn object(table: &str) -> Object {
-    Object { table: TABLE.to_owned(), key: table.as_bytes().to_vec() }
+    Object { table: TABLE.into(), key: table.as_bytes().into() }
 }
 
 /// The position after which a feed has all commits. `value` is that of its object, as written at `seq`.
@@ -107,7 +107,7 @@ pub fn commits<'a>(
     let mut has_tag = record.tag_finder();
     let mut unwanted = None;
     for (object, value) in entry.writes().filter(|_| record.kind() == RecordKind::Data) {
-        let table = object.table.as_str();
+        let table = &*object.table;
         if unwanted == Some(table) {
             continue;
         }

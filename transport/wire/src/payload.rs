@@ -7,6 +7,8 @@ mod question;
 mod terms;
 mod writes;
 
+use std::sync::Arc;
+
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use crate::patch::Patched;
 use crate::wait::line::{Queuing, Ticket};
@@ -146,7 +148,7 @@ pub fn written_value(
     match reader.u8()? {
         1 => {
             let is_own = reader.bytes(TABLE_NAME_MAX_BYTES)? == object.table.as_bytes()
-                && reader.bytes(KEY_MAX_BYTES)? == object.key;
+                && reader.bytes(KEY_MAX_BYTES)? == &*object.key;
             is_own.then(|| Reader::new(reader.rest(), WHAT).option(Stored::decode)).transpose()
         }
         kind @ (5 | 37) => {
@@ -244,13 +246,24 @@ impl Body {
     }
 }
 
-/// An object: a key of a table.
+/// An object: a key of a table. A clone allocates nothing.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Object {
     /// Full name of the table.
-    pub table: String,
+    pub table: Arc<str>,
     /// The key within the table.
-    pub key: Vec<u8>,
+    pub key: Arc<[u8]>,
+}
+
+impl Object {
+    /// The first bytes of the key, as a number. A lower number means a lower key, so most comparisons of a
+    /// sort need nothing else.
+    #[must_use]
+    pub fn key_prefix(&self) -> u64 {
+        let short = || self.key.iter().zip([56, 48, 40, 32, 24, 16, 8]);
+        let short = || short().map(|(byte, shift)| u64::from(*byte) << shift).sum();
+        self.key.first_chunk().copied().map_or_else(short, u64::from_be_bytes)
+    }
 }
 
 /// How the starts, calls and ends of a tree are logged. The root decides this, and its callees inherit it.
@@ -630,7 +643,7 @@ impl Object {
     /// The object under which the state store keeps the large values of an instance.
     #[must_use]
     pub fn of_instance(instance: InstanceId) -> Self {
-        Self { table: INSTANCE_TABLE.to_owned(), key: instance.0.to_le_bytes().to_vec() }
+        Self { table: INSTANCE_TABLE.into(), key: instance.0.to_le_bytes().into() }
     }
 
     /// The instance whose large values are kept under `object`; `None` if this is an ordinary object.
@@ -1315,8 +1328,9 @@ fn put_end(out: &mut Writer<'_>, status: Status, result: &Stored, point: Point) 
 }
 
 pub(crate) fn take_object(reader: &mut Reader<'_>) -> Result<Object, DecodeError> {
-    let table = reader.copied_text(TABLE_NAME_MAX_BYTES, str::to_owned)?;
-    Ok(Object { table, key: reader.copied(KEY_MAX_BYTES)? })
+    let table = reader.copied_text(TABLE_NAME_MAX_BYTES, |name| name.into())?;
+    let key = reader.bytes(KEY_MAX_BYTES)?;
+    Ok(Object { table, key: if reader.is_skimming() { Arc::default() } else { key.into() } })
 }
 
 fn take_end(reader: &mut Reader<'_>) -> Result<(Status, Stored, Point), DecodeError> {

@@ -200,7 +200,7 @@ impl Ready {
 /// The object of the wait table with this key.
 #[must_use]
 pub fn object(key: Vec<u8>) -> Object {
-    Object { table: TABLE.to_owned(), key }
+    Object { table: TABLE.into(), key: key.into() }
 }
 
 /// The object whose value is the image of a root. It exists exactly while the root is suspended.

@@ -263,9 +263,18 @@ const NODE_PACKAGES: [&str; 8] = [
     "halfmoon-api",
 ];
 
-/// Crates that a pure package may depend on: buffers, codecs, hashes, error types.
-const PURE_MAY_USE: &[&str] =
-    &["blake3", "bytemuck", "bytes", "crc-fast", "rustc-hash", "thiserror", "xxhash-rust"];
+/// Crates that a pure package may depend on: buffers, maps, codecs, hashes, error types.
+const PURE_MAY_USE: &[&str] = &[
+    "blake3",
+    "bytemuck",
+    "bytes",
+    "crc-fast",
+    "hashbrown",
+    "indexmap",
+    "rustc-hash",
+    "thiserror",
+    "xxhash-rust",
+];
 
 /// The Python SDK is not part of the workspace. This is its manifest, and the most files with unsafe code.
 const PYTHON: (&str, usize) = ("ffi/python/Cargo.toml", 1);

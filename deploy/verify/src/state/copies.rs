@@ -145,7 +145,7 @@ impl Copies {
             report.flaw(|| format!("node {node}: the patch of {} does not parse", name(object)));
         }
         let named_values = base.value.ids().map(|id| {
-            let object = Object { table: object.table.to_owned(), key: object.key.to_vec() };
+            let object = Object { table: object.table.into(), key: object.key.into() };
             StoredValue { object, id }
         });
         *self = Self::Base { position, hash, named_values: named_values.collect() };

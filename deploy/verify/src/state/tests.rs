@@ -43,7 +43,7 @@ fn check(stores: [&[Pair]; 3], named: &[(u8, u128)]) -> Report {
     }
 
     let named = named.iter().map(|&(object, id)| StoredValue {
-        object: Object { table: "t".to_owned(), key: vec![object] },
+        object: Object { table: "t".into(), key: [object].into() },
         id: ValueId(id),
     });
     let mut report = Report { end: 100, ..Report::default() };

@@ -138,7 +138,7 @@ impl SharedLog {
         let mut all = BTreeSet::new();
         for entry in self.folded().flat_map(|record| payload::Entry::decode(record.payload())) {
             all.extend(
-                entry.writes().map(|(object, _)| (object.table.clone(), object.key.clone())),
+                entry.writes().map(|(object, _)| (object.table.to_string(), object.key.to_vec())),
             );
         }
         all
@@ -159,8 +159,9 @@ impl SharedLog {
         }
 
         self.entries(tag::object(wanted.table, wanted.key)).rev().find_map(|(seq, entry)| {
-            let own =
-                entry.writes().filter(|(it, _)| it.table == wanted.table && it.key == wanted.key);
+            let own = entry
+                .writes()
+                .filter(|(it, _)| *it.table == *wanted.table && *it.key == *wanted.key);
             own.last().map(|(_, value)| (seq, value.cloned()))
         })
     }

@@ -135,7 +135,7 @@ fn each_flaw_is_reported() {
     let before = found(&[cancel, begin()]);
     assert!(matches!(before[..], [StepFlaw::AfterCancel { .. }]), "{before:?}");
 
-    let object = Object { table: "t".to_owned(), key: vec![1] };
+    let object = Object { table: "t".into(), key: [1].into() };
     let untagged = found(&[begin(), step(ROOT, 1, Body::Write { object, value: None })]);
     assert!(matches!(untagged[..], [StepFlaw::MissingTag { .. }]), "{untagged:?}");
 

@@ -94,7 +94,7 @@ async fn run_parent(mock: &Mock) -> Result<(), Stopped> {
         let (wait, journals) =
             (Wait { conditions, deadline_ns: None, timer: None }, || Some(suspension(vec![1])));
         match attempt.wait(&wait, 0, || Ok(journals()), async |_| Ok(true)).await {
-            Ok(_) => return finish(attempt, &[object.key]).await,
+            Ok(_) => return finish(attempt, &[object.key.to_vec()]).await,
             Err(Stop::Asleep) => drop(mock.until(World::is_awake, root).await),
             Err(stop) => return Err(stop),
         }

@@ -60,6 +60,7 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     stage.0.borrow_mut().uncontended = scenario.uncontended.map(tag_of);
     stage.0.borrow_mut().on_engine = scenario.on_engine;
     stage.0.borrow_mut().is_slow = scenario.is_slow;
+    stage.0.borrow_mut().is_wide = scenario.is_wide;
     stage.0.borrow_mut().has_slow_replays = scenario.has_slow_replays;
     stage.0.borrow_mut().checks_writes = scenario.checks_writes;
     stage.0.borrow_mut().world.has_books = scenario.has_books;
@@ -304,7 +305,7 @@ impl<'a> Explorer<'a> {
     fn last_values(&self, world: &World) -> Result<Vec<u32>, String> {
         let mut last = Vec::new();
         for table in &self.scenario.tables {
-            let object = Object { table: table.name.clone(), key: b"k".to_vec() };
+            let object = Object { table: table.name.as_str().into(), key: (*b"k").into() };
             if world.transitions(&table.name, SeqNum::MAX).phase(&table.name).is_some() {
                 last.push(number(world.newest(table, &object)?.as_ref()));
                 continue;

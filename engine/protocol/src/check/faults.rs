@@ -69,7 +69,7 @@ fn a_write_of_another_object_under_the_same_tag_is_passed_over() {
     let stage = make_stage(&Rc::new(case("tags", &[&[Write(A, 5)], &[Read(A)]], &roots)));
     while step(&stage, 0) {}
 
-    let other = Object { table: "another".to_owned(), key: b"k".to_vec() };
+    let other = Object { table: "another".into(), key: (*b"k").into() };
     let value = Some(Stored::Inline(vec![9, 9, 9, 9]));
     let body = Body::Write { object: other, value };
     let entry = Entry { instance: root_id(7), run: RunId(1), init: None, question: None, body };

@@ -4,7 +4,7 @@
 //! log. Their commits reach the log in any order, as they do if the sequencer puts one off. Each other
 //! attempt is alone on an engine.
 
-use super::program::Op::{Read, Transaction, Write};
+use super::program::Op::{Delete, Fence, Read, Transaction, Write};
 use super::program::TransactionBody::{
     self, CopyTo, Increment, IncrementAmongMany, Mark, ReadBoth, Stamp, TakeSeat, ThroughCallee,
     Transfer, WriteSkew,
@@ -74,6 +74,36 @@ fn simple(name: &'static str, bodies: &[TransactionBody], on_engine: &'static [u
 /// A body reads one object before it waits for the other one (T10).
 fn moving() -> Scenario {
     Scenario { uncontended: Some(S), ..simple("following: a run moves", &[Transfer; 3], &[0, 1]) }
+}
+
+/// First runs that wait at their reads, and move (T11).
+pub(super) fn wide_scenarios() -> Vec<Scenario> {
+    let (once, twice): (&[When], &[When]) = (&[AtOnce], &[AtOnce, AtOnce]);
+    let heir: &[When] = &[AtOnce, When::Init(root_id(0))];
+    let (add, transfer): (&[Op], &[Op]) = (&[Transaction(Increment(S))], &[Transaction(Transfer)]);
+    let (seat, stamp): (Op, &[Op]) = (Transaction(TakeSeat(S)), &[Transaction(Stamp)]);
+    let cancelled = |scenario| Scenario { cancel: Some(0), ..scenario };
+    let all = [
+        simple("wide: transfers", &[Transfer; 3], &[0, 1]),
+        simple("wide: write skew", &[S, S, U].map(|it| WriteSkew(S, U, it)), &[0, 1]),
+        cancelled(simple("wide: a cancel", &[Transfer, ReadBoth(S, U)], &[0, 1])),
+        following("wide: a rival", &[(add, twice), (add, once)], &[0, 2]),
+        // One attempt finds the seat taken where the root has begun, and the other one finds it free.
+        following(
+            "wide: a rival has nothing to write",
+            &[(&[Fence, seat], heir), (&[Write(S, 5), Delete(S)], once)],
+            &[0],
+        ),
+        following("wide: times", &[(stamp, heir), (stamp, once)], &[0, 2]),
+        following(
+            "wide: a checkpoint",
+            &[(&[transfer[0], Write(A, 1), Read(S)], heir), (add, once), (&[Write(U, 7)], once)],
+            &[0, 2],
+        )
+        .checkpoints(1, 1)
+        .interrupted(3),
+    ];
+    all.into_iter().map(|scenario| Scenario { is_wide: true, ..scenario }).collect()
 }
 
 pub(super) fn scenarios() -> Vec<Scenario> {

@@ -82,6 +82,13 @@ impl Reservation for MockReservation {
         Ok(())
     }
 
+    fn note_meeting(&self, _: Tag) {}
+
+    fn has_met(&self, _: Tag) -> bool {
+        // An heir knows nothing of what has happened at the engine.
+        self.mock.is_on_engine()
+    }
+
     fn hand_on(&mut self) {}
 
     fn lose(&mut self) -> bool {
@@ -382,6 +389,10 @@ impl Ops for Mock {
     fn inline_max_bytes(&self) -> usize {
         let has_books = self.stage.0.borrow().world.has_books;
         if has_books { books::INLINE_MAX_BYTES } else { crate::INLINE_MAX_BYTES }
+    }
+
+    fn narrow_reads_max(&self) -> usize {
+        if self.stage.0.borrow().is_wide { 0 } else { crate::narrow::READS_MAX }
     }
 
     fn safe_point(&self) -> SeqNum {

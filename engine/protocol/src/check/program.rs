@@ -154,6 +154,8 @@ pub(crate) struct Scenario {
     pub(crate) has_reservations: bool,
     /// The object that nobody seems to have reserved all the same.
     pub(crate) uncontended: Option<u8>,
+    /// Whether each run that reads is wide, and waits at its reads (T11).
+    pub(crate) is_wide: bool,
     /// The attempts that run on [the engine](super::following).
     pub(crate) on_engine: &'static [usize],
     /// The checkpoints that the first root wants.

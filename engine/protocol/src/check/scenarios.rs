@@ -127,6 +127,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         keeps_deletions: false,
         has_reservations: false,
         uncontended: None,
+        is_wide: false,
         on_engine: &[],
         checkpoints: WantedCheckpoints { count: 0, from: 0 },
         renews: false,
@@ -242,6 +243,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
     all.extend([batches(), batches_and_more(), many(), long_calls(), patches()].concat());
     all.extend(super::following::scenarios());
+    all.extend(super::following::wide_scenarios());
     all.extend(super::checked::scenarios());
     all.extend(switching());
     all.extend(emptying());

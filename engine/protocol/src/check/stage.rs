@@ -186,6 +186,8 @@ pub(crate) struct StageState {
     pub(crate) has_reservations: bool,
     /// The object that nobody seems to have reserved all the same.
     pub(crate) uncontended: Option<Tag>,
+    /// Whether each run that reads is wide.
+    pub(crate) is_wide: bool,
     /// The attempts of roots that run on [the engine](super::following), and the pending commits of that.
     pub(super) on_engine: &'static [usize],
     pub(super) pending: Rc<RefCell<PendingCommits>>,

@@ -54,7 +54,8 @@ async fn switch(table: &TableSpec, switcher: Switcher, mock: &Mock) -> Done<()> 
     } else {
         (Phase::Read, Phase::ToWrite, Phase::Write, Phase::ToRead)
     };
-    let engine = Engine { mock, object: Object { table: table.name.clone(), key: b"k".to_vec() } };
+    let engine =
+        Engine { mock, object: Object { table: table.name.as_str().into(), key: (*b"k").into() } };
 
     match switcher {
         Switcher::Complete => engine.complete(None, changing, new).await,
@@ -90,7 +91,12 @@ impl Engine<'_> {
         let table = self.object.table.clone();
         let known = self.mock.transitions(&table, upto);
         let phases = known.of(&table).map_or(Vec::new(), |(_, last)| last.phases.clone());
-        let next = Transition { table, phases, begins: Some(begins), ..Transition::default() };
+        let next = Transition {
+            table: table.to_string(),
+            phases,
+            begins: Some(begins),
+            ..Transition::default()
+        };
         change(self.mock, upto, &next).await
     }
 

@@ -82,6 +82,11 @@ fn commits_that_follow_each_other_hold_in_every_interleaving() {
 }
 
 #[test]
+fn wide_runs_that_wait_at_their_reads_hold_in_every_interleaving() {
+    all_hold("wide:");
+}
+
+#[test]
 fn no_update_is_lost_in_any_interleaving() {
     all_hold("checked:");
 }

@@ -140,7 +140,7 @@ impl History {
         for _ in 0..reader.count(max)? {
             let (cursor_moves, table) = (reader.u32()?, reader.text(limits::TABLE_NAME_MAX_BYTES)?);
             let key = reader.bytes(limits::KEY_MAX_BYTES)?.to_vec();
-            let object = Object { table: table.to_owned(), key };
+            let object = Object { table: table.into(), key: key.into() };
             let read = Read::decode(&mut reader, cursor_moves, &object, &history.reads)?;
             history.reads.insert((cursor_moves, object), read);
         }
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_history_survives_encoding_and_a_truncated_one_is_refused() {
-        let object = |key: &[u8]| Object { table: "t".to_owned(), key: key.to_vec() };
+        let object = |key: &[u8]| Object { table: "t".into(), key: key.into() };
         let history = History {
             next: NextOperation::Call(4),
             writes: 2,

@@ -1,8 +1,7 @@
 //! What a transaction does with each of its objects (Q8).
 
-use std::collections::BTreeMap;
-
 use halfmoon_wire::Tag;
+use rustc_hash::FxHashMap;
 
 use super::RESERVATION_OBJECTS_MAX;
 
@@ -42,7 +41,7 @@ impl Access {
 
 /// The objects of a reservation or a claim. There are never more than a claim can name.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Objects(BTreeMap<Tag, Access>);
+pub(super) struct Objects(FxHashMap<Tag, Access>);
 
 impl Objects {
     /// Adds objects, or widens their access. New ones beyond `max` are left out.
@@ -51,6 +50,8 @@ impl Objects {
         max: usize,
         objects: impl IntoIterator<Item = (Tag, Access)>,
     ) {
+        let objects = objects.into_iter();
+        self.0.reserve(objects.size_hint().0);
         for (object, access) in objects {
             if let Some(known) = self.0.get_mut(&object) {
                 *known = known.with(access);

@@ -243,6 +243,14 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
         self.wait(objects).await
     }
 
+    fn note_meeting(&self, place: Tag) {
+        self.all.borrow_mut().meetings.note(place, self.io.now_ns());
+    }
+
+    fn has_met(&self, place: Tag) -> bool {
+        self.all.borrow().meetings.is_recent(place, self.io.now_ns())
+    }
+
     fn hand_on(&mut self) {
         if !self.has_lost_in_turn {
             self.give_up();

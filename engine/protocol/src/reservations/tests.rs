@@ -110,7 +110,7 @@ fn exchange(engines: &[&StillEngine]) {
 }
 
 fn object(key: u8) -> Object {
-    Object { table: "t".to_owned(), key: vec![key] }
+    Object { table: "t".into(), key: [key].into() }
 }
 
 fn is_ready<F: Future>(future: Pin<&mut F>) -> bool {
@@ -267,7 +267,8 @@ fn a_turn_holds_up_no_reader_of_what_it_only_reads() {
 #[test]
 fn each_claim_parses_however_many_objects_the_runs_have_had() {
     let (engine, key) = (StillEngine::new(1), |number: usize| number.to_le_bytes().to_vec());
-    let many = (0..2 * RESERVATION_OBJECTS_MAX).map(|it| Object { key: key(it), ..object(0) });
+    let many =
+        (0..2 * RESERVATION_OBJECTS_MAX).map(|it| Object { key: key(it).into(), ..object(0) });
     let (many, mut loser) = (Vec::from_iter(many), engine.transaction());
     while is_ready(pin!(loser.reserve(many.iter().map(|it| (it, Access::Change))))) {
         loser.begin_run();

@@ -1,14 +1,17 @@
 //! The end of a run: it commits, or finds that another attempt has, or is lost.
 
-use halfmoon_wire::{Condition, SeqNum, tag};
+use halfmoon_wire::{Condition, SeqNum, Tag, tag};
 
-use super::{Commit, Frame, Recorded, Run, Sight, outcome_in, recorded, writes};
+use super::{Commit, Frame, Recorded, Run, Sight, moves, outcome_in, recorded, writes};
 use crate::change::Writes;
 use crate::following::{Listing, Premises};
 use crate::payload::{Body, Followed};
 use crate::reservations::{Access, Reservation as _};
 use crate::step_log::Logged;
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop, checked};
+use crate::{Attempt, Ops, ProtocolResult, Stop, checked};
+
+/// A commit of more objects is prepared in several steps.
+const OBJECTS_AT_ONCE_MAX: usize = 128;
 
 /// Tries to commit a run of the body. Another attempt may have committed the transaction already.
 pub(super) async fn commit<O: Ops>(
@@ -63,6 +66,7 @@ pub(super) async fn commit<O: Ops>(
         if is_hopeless || waits && has_changed_in_turn(attempt, frame).await? {
             return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         }
+        give_way(attempt, frame).await;
         let plan = writes::plan(attempt, frame).await?;
         let must_reserve = plan.has_puts() && frame.reads() > 0 && !waits; // T9
         if must_reserve
@@ -72,7 +76,9 @@ pub(super) async fn commit<O: Ops>(
             return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         }
 
+        give_way(attempt, frame).await;
         let writes = plan.store(attempt, frame).await?;
+        give_way(attempt, frame).await;
         match append(attempt, frame, run, writes, of_writes).await? {
             Logged::Step(step) => {
                 if frame.predecessors().is_some() && !broken!(CheckpointAtCursor) {
@@ -89,6 +95,13 @@ pub(super) async fn commit<O: Ops>(
                 return Ok(lose(attempt, frame, run, winner));
             }
         }
+    }
+}
+
+/// Lets the engine serve other calls, if the last pass over the objects of a run may have taken long.
+async fn give_way<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) {
+    if frame.uses().len() > OBJECTS_AT_ONCE_MAX {
+        attempt.ops.give_way().await;
     }
 }
 
@@ -137,7 +150,8 @@ fn leaves_no_record<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, run: 
         || broken!(RetryWithoutRecord)
         || broken!(FollowerAnswersEarly) && frame.predecessors().is_some();
     let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncoveredReadOnly);
-    !frame.has_writes() && is_first && !follows_log_free_write
+    let is_wide = frame.is_wide && !broken!(WideRunWithoutRecord);
+    !frame.has_writes() && is_first && !is_wide && !follows_log_free_write
 }
 
 /// Whether the commit has conditions, by the rules T6 and J3.
@@ -148,21 +162,20 @@ fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool
 }
 
 /// Whether other transactions have reserved an object, or have a pending write of it (J8).
-pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, (object, access): (&Object, Access)) -> bool {
-    let tag = object.tag();
+pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, tag: Tag, access: Access) -> bool {
     let is_reserved = |it: &O::Reservation| it.is_contended(tag, access);
     attempt.reservation.as_ref().is_some_and(is_reserved)
         || attempt.ops.pending().borrow().is_written(tag)
 }
 
 fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
-    frame.objects().any(|object| is_wanted(attempt, object))
+    frame.accesses().any(|(tag, access)| is_wanted(attempt, tag, access))
 }
 
 /// Whether others want an object that the run has read and changed. They will hardly leave it as it is.
 fn has_rivals<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
     let mut changed = frame.uses().filter(|(_, used)| used.is_read && used.write.is_some());
-    changed.any(|(object, _)| is_wanted(attempt, (object, Access::Change)))
+    changed.any(|(_, used)| is_wanted(attempt, used.tag, Access::Change))
 }
 
 /// Reserves the objects. Returns whether something that the body has read has changed by then.
@@ -170,10 +183,18 @@ async fn has_changed_in_turn<O: Ops>(
     attempt: &mut Attempt<O>,
     frame: &Frame<O::Value>,
 ) -> ProtocolResult<bool, O> {
-    if let Some(reservation) = &mut attempt.reservation {
+    let (Attempt { ops, reservation, .. }, versions) = (attempt, frame.versions());
+    let is_unchanged = || ops.pending().borrow().are_unchanged(ops, &versions);
+    if let Some(reservation) = reservation {
+        // A wide run has reserved what others want (T11). The rest would be free again in a moment.
+        let is_free = |(tag, access)| !reservation.is_contended(tag, access);
+        if frame.is_wide && reservation.is_held() && frame.accesses().all(is_free) && is_unchanged()
+        {
+            return Ok(false);
+        }
         reservation.reserve(frame.objects()).await.map_err(Stop::Ops)?;
     }
-    Ok(!attempt.ops.pending().borrow().are_unchanged(&attempt.ops, &frame.versions()))
+    Ok(!is_unchanged())
 }
 
 /// Prepares the next run, after this one has lost to the record at `winner`, or to an unknown one.
@@ -184,6 +205,7 @@ fn lose<O: Ops>(
     winner: SeqNum,
 ) -> Commit {
     run.lost_following = run.lost_following.saturating_add(frame.predecessors().is_some().into());
+    moves::note_meetings(attempt, frame);
     let must_reserve = attempt.reservation.as_mut().is_some_and(|reservation| reservation.lose());
     attempt.to_reserve = (must_reserve || !run.may_follow())
         .then(|| frame.objects().map(|(it, access)| (it.clone(), access)).collect());
@@ -204,7 +226,8 @@ async fn append<O: Ops>(
     writes: Writes,
     of_writes: Vec<Condition>,
 ) -> ProtocolResult<Logged, O> {
-    let needs_record = frame.has_writes() || !run.is_first || attempt.point.counter > 0;
+    let needs_record =
+        frame.has_writes() || frame.is_wide || !run.is_first || attempt.point.counter > 0;
     assert_rule!(needs_record, "T2: a first run that only reads leaves no record");
     let is_latest =
         run.transaction == attempt.transactions.wrapping_sub(1) || run.stretch().is_some();

@@ -1,5 +1,6 @@
 //! What the body of a transaction reads and writes.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use halfmoon_wire::limits::TXN_WRITES_MAX_BYTES;
@@ -32,6 +33,10 @@ pub struct Frame<V> {
     pub(crate) earliest_now_ns: u64,
     /// Whether it was told that time, because the log has only earlier ones.
     pub(crate) is_ahead_of_log: bool,
+    /// Whether the body has asked for many objects (T11).
+    pub(super) is_wide: bool,
+    /// Whether this began as a first run that no record decides on, and has learnt nothing but values (T11).
+    pub(crate) may_move: bool,
     objects: Objects<V>,
     sums: Sums,
 }
@@ -130,15 +135,24 @@ impl<V> Frame<V> {
     }
 
     /// The objects of the instance that has begun the transaction, in no order.
-    pub(super) fn uses(&self) -> impl Iterator<Item = (&Object, &Use<V>)> + Clone {
+    pub(super) fn uses(&self) -> impl ExactSizeIterator<Item = (&Object, &Use<V>)> + Clone {
         self.objects.own()
     }
 
     pub(super) fn writes_in_order(&self) -> Vec<(&Object, Option<&Buffered<V>>)> {
-        let all =
-            self.uses().filter_map(|(object, used)| Some((object, used.write.as_ref()?.as_ref())));
-        let mut all = Vec::from_iter(all);
-        all.sort_unstable_by_key(|(object, _)| *object);
+        // The names of the tables are compared once, and the keys mostly by their prefixes.
+        let mut tables = BTreeMap::<&str, Vec<_>>::new();
+        for (object, used) in self.uses() {
+            if let Some(write) = &used.write {
+                let of_table = tables.entry(&object.table).or_default();
+                of_table.push((object.key_prefix(), object, write.as_ref()));
+            }
+        }
+        let mut all = Vec::with_capacity(self.sums.writes);
+        for mut of_table in tables.into_values() {
+            of_table.sort_unstable_by_key(|(prefix, object, _)| (*prefix, &object.key));
+            all.extend(of_table.into_iter().map(|(_, object, write)| (object, write)));
+        }
         all
     }
 }
@@ -146,7 +160,16 @@ impl<V> Frame<V> {
 impl<V: Value> Frame<V> {
     pub(super) fn new(cursor: SeqNum, sight: Sight, earliest_now_ns: u64) -> Self {
         let (objects, sums) = Default::default();
-        Self { cursor, sight, earliest_now_ns, is_ahead_of_log: false, objects, sums }
+        Self {
+            cursor,
+            sight,
+            earliest_now_ns,
+            is_ahead_of_log: false,
+            is_wide: false,
+            may_move: false,
+            objects,
+            sums,
+        }
     }
 
     /// Goes on with what a callee has read and written.
@@ -176,17 +199,21 @@ impl<V: Value> Frame<V> {
 
     /// The pending write that the body finds for an object. `Some(None)`: it deletes the object.
     pub(crate) fn pending_write(&self, object: &Object) -> Option<Option<&Stored>> {
-        self.predecessors()?.last_write(object).map(|(_, value)| value)
+        self.predecessors()?.last_write(object.tag(), object).map(|(_, value)| value)
     }
 
     /// The write that the body has found for each object that it has read.
     pub(super) fn versions(&self) -> Vec<(Tag, Version)> {
-        let version = |object| match self.predecessors().and_then(|all| all.last_write(object)) {
+        let reads = self.uses().filter(|(_, used)| used.is_read);
+        reads.map(|(object, used)| (used.tag, self.version(used.tag, object))).collect()
+    }
+
+    /// The write that the body finds for an object with this tag.
+    pub(super) fn version(&self, tag: Tag, object: &Object) -> Version {
+        match self.predecessors().and_then(|all| all.last_write(tag, object)) {
             Some((commit, _)) => Version::Pending(Rc::clone(commit)),
             None => Version::At(self.cursor),
-        };
-        let reads = self.uses().filter(|(_, used)| used.is_read);
-        reads.map(|(object, used)| (used.tag, version(object))).collect()
+        }
     }
 
     fn change<T>(
@@ -229,9 +256,7 @@ impl<V: Value> Frame<V> {
 
     /// Notes that the function has got the value of an object.
     pub(crate) fn note_seen(&mut self, object: &Object, exists: bool) {
-        self.change(object, |used, _| {
-            used.seen = used.seen.or(used.written.is_none().then_some(exists))
-        });
+        self.change(object, |used, _| used.note_seen(exists));
     }
 
     /// All objects that were written or read, with what a reservation of them needs.
@@ -240,6 +265,14 @@ impl<V: Value> Frame<V> {
         let only_read = self.uses().filter(|(_, used)| used.is_read && used.write.is_none());
         let written = written.map(|(object, _)| (object, Access::Change));
         written.chain(only_read.map(|(object, _)| (object, Access::Read)))
+    }
+
+    /// The same with their tags, in no order.
+    pub(super) fn accesses(&self) -> impl Iterator<Item = (Tag, Access)> {
+        self.uses().filter_map(|(_, used)| match (&used.write, used.is_read) {
+            (Some(_), _) => Some((used.tag, Access::Change)),
+            (None, is_read) => is_read.then_some((used.tag, Access::Read)),
+        })
     }
 
     /// The bytes that the frame takes in memory.
@@ -287,7 +320,7 @@ pub(crate) async fn read<O: Ops>(
     else {
         let value = read_unwritten(attempt, object.clone()).await?;
         if !(broken!(UncheckedAbsence) && value.is_none()) {
-            note_read(attempt, object)?;
+            note_read(attempt, object, None)?;
         }
         return Ok(value);
     };
@@ -328,8 +361,13 @@ async fn read_unwritten<O: Ops>(
     Ok(value)
 }
 
-/// If a transaction is under way, makes its commit depend on this object.
-pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: &Object) -> Result<(), Refused> {
+/// If a transaction is under way, makes its commit depend on this object. If the function gets the value,
+/// `exists` can save a call of [`Frame::note_seen`].
+pub(crate) fn note_read<O: Ops>(
+    attempt: &mut Attempt<O>,
+    object: &Object,
+    exists: Option<bool>,
+) -> Result<(), Refused> {
     let (max, refused) = match attempt.is_wide() {
         true => (TXN_READS_MAX, Refused::TooManyReads),
         false => (narrow::READS_MAX, Refused::TransactionTooLarge),
@@ -339,7 +377,8 @@ pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: &Object) -> Re
         return Err(refused);
     }
     frame.change(object, |used, sums| {
-        sums.reads += usize::from(!std::mem::replace(&mut used.is_read, true))
+        sums.reads += usize::from(!std::mem::replace(&mut used.is_read, true));
+        exists.into_iter().for_each(|exists| used.note_seen(exists));
     });
     Ok(())
 }

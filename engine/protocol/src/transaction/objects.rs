@@ -5,7 +5,9 @@
 use std::rc::Rc;
 
 use halfmoon_wire::Tag;
-use rustc_hash::FxHashMap;
+use indexmap::IndexMap;
+use indexmap::map::raw_entry_v1::{RawEntryApiV1 as _, RawEntryMut};
+use rustc_hash::FxBuildHasher;
 
 use super::Buffered;
 use crate::Object;
@@ -28,7 +30,14 @@ pub(super) struct Use<V> {
     pub(super) written: Option<bool>,
 }
 
-type Layer<V> = Rc<FxHashMap<Object, Use<V>>>;
+impl<V> Use<V> {
+    pub(super) fn note_seen(&mut self, exists: bool) {
+        self.seen = self.seen.or(self.written.is_none().then_some(exists));
+    }
+}
+
+/// Objects in the order of their first use. That is often the order of their keys.
+type Layer<V> = Rc<IndexMap<Object, Use<V>, FxBuildHasher>>;
 
 #[derive(Clone, Debug)]
 pub(super) struct Objects<V> {
@@ -53,7 +62,7 @@ impl<V> Objects<V> {
     }
 
     /// The objects of this instance, and of its callees that have ended.
-    pub(super) fn own(&self) -> impl Iterator<Item = (&Object, &Use<V>)> + Clone {
+    pub(super) fn own(&self) -> impl ExactSizeIterator<Item = (&Object, &Use<V>)> + Clone {
         self.own.iter()
     }
 
@@ -77,10 +86,10 @@ impl<V: Clone> Objects<V> {
         object: &Object,
         change: impl FnOnce(&mut Use<V>, bool) -> T,
     ) -> T {
-        let own = Rc::make_mut(&mut self.own);
-        if let Some(used) = own.get_mut(object) {
-            return change(used, false);
-        }
+        let vacant = match Rc::make_mut(&mut self.own).raw_entry_mut_v1().from_key(object) {
+            RawEntryMut::Occupied(used) => return change(used.into_mut(), false),
+            RawEntryMut::Vacant(vacant) => vacant,
+        };
         let inherited = find(&self.of_callers, object).cloned();
         let is_new = inherited.is_none();
         let new = || Use {
@@ -92,7 +101,7 @@ impl<V: Clone> Objects<V> {
             seen: None,
             written: None,
         };
-        change(own.entry(object.clone()).or_insert(inherited.unwrap_or_else(new)), is_new)
+        change(vacant.insert(object.clone(), inherited.unwrap_or_else(new)).1, is_new)
     }
 
     /// Adds what a callee has done.

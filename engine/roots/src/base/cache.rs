@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     fn object(number: u64) -> (Key, Object) {
-        let object = Object { table: "t".to_owned(), key: number.to_le_bytes().to_vec() };
+        let object = Object { table: "t".into(), key: number.to_le_bytes().into() };
         (Key::Base(object.tag()), object)
     }
 

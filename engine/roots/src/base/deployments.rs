@@ -124,7 +124,7 @@ impl Base {
     async fn part_of_deployments(self: &Rc<Self>, number: u32) -> Result<Bytes, LogError> {
         let part = registry::Part::new(number);
         let (table, key) = (part.object().table.to_owned(), part.object().key.to_vec());
-        let object = Object { table, key };
+        let object = Object { table: table.into(), key: key.into() };
         let ops = self.ops();
         let mut tries = 0;
         loop {

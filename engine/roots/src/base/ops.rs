@@ -436,6 +436,10 @@ impl Ops for EngineOps {
         self.base.log.hurry();
     }
 
+    async fn give_way(&self) {
+        halfmoon_host::sync::give_way().await;
+    }
+
     fn inline_max_bytes(&self) -> usize {
         self.base.inline_max_bytes
     }

@@ -190,11 +190,11 @@ async fn read_list(look: &Look, namespace: &str) -> Result<List, String> {
 }
 
 fn list_object(namespace: &str) -> Object {
-    Object { table: TABLE.to_owned(), key: namespace.into() }
+    Object { table: TABLE.into(), key: namespace.as_bytes().into() }
 }
 
 fn secret_object(namespace: &str, name: &str) -> Object {
-    Object { table: TABLE.to_owned(), key: format!("{namespace}.{name}").into() }
+    Object { table: TABLE.into(), key: format!("{namespace}.{name}").into_bytes().into() }
 }
 
 /// Leaves out the value.

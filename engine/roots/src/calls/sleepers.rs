@@ -78,7 +78,7 @@ impl Sleepers {
         let latest_ns = base.log.sequencer_time_ns().map(|ns| ns.saturating_add(CLOCK_WRONG_NS));
         let written_ns = record.time_ns().min(latest_ns.unwrap_or(u64::MAX));
 
-        for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
+        for (object, value) in entry.writes().filter(|(object, _)| *object.table == *wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
             if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE | wait::LINE | wait::NEED)))
             {

@@ -54,7 +54,7 @@ impl Scans {
         }
         let Ok(entry) = Entry::decode(record.payload()) else { return };
         for (object, value) in entry.writes() {
-            if let Some(followed) = tables.get(&object.table) {
+            if let Some(followed) = tables.get(&*object.table) {
                 followed.keys.note(&object.key, value.is_some(), record.seq());
             }
         }
@@ -117,7 +117,7 @@ impl Followed {
     fn note_earlier(&self, table: &str, record: RecordRef<'_>) {
         self.unread.set(record.seq().prev());
         let Ok(entry) = Entry::decode(record.payload()) else { return };
-        for (object, value) in entry.writes().filter(|(object, _)| object.table == table) {
+        for (object, value) in entry.writes().filter(|(object, _)| *object.table == *table) {
             self.keys.note_earlier(&object.key, value.is_some(), record.seq());
         }
     }

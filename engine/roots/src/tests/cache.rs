@@ -41,7 +41,8 @@ impl TestEngine {
     }
 
     fn begin_read(&mut self, key: u8, cursor: SeqNum) -> Rc<RefCell<Option<Found>>> {
-        let (ops, object) = (self.inner.base.ops(), Object { table: TABLE.into(), key: vec![key] });
+        let (ops, object) =
+            (self.inner.base.ops(), Object { table: TABLE.into(), key: [key].into() });
         self.world.start(async move {
             match external::in_cluster(&ops, &object, cursor).await {
                 Ok(written) => Found::Value(written.and_then(|it| it.value).map(|it| it.bytes())),

@@ -441,7 +441,7 @@ pub(super) fn an_invocation_whose_snapshot_is_trimmed_starts_over() {
     let host = Rc::new(LineHost::default());
 
     // An earlier invocation has written the object that the function will read.
-    let object = Object { table: names::table(DEFAULT_NAMESPACE, "t"), key: b"b".to_vec() };
+    let object = Object { table: names::table(DEFAULT_NAMESPACE, "t").into(), key: (*b"b").into() };
     let tag = object.tag();
     let write = Entry {
         instance: InstanceId(u128::MAX),

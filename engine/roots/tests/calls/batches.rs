@@ -17,7 +17,7 @@ impl TestEngine {
     /// The keys that the log has written, in order.
     fn written_keys(&self) -> Vec<Vec<u8>> {
         let entries = self.entries();
-        entries.iter().flat_map(|entry| entry.writes()).map(|(it, _)| it.key.clone()).collect()
+        entries.iter().flat_map(|entry| entry.writes()).map(|(it, _)| it.key.to_vec()).collect()
     }
 }
 

@@ -254,7 +254,8 @@ fn the_status_names_a_function_while_one_of_its_calls_keeps_losing() {
     let answer = engine.invoke(unkeyed("loser", b""));
 
     // These writes heed no turn.
-    let object = Object { table: names::table(DEFAULT_NAMESPACE, "counters"), key: b"k".to_vec() };
+    let object =
+        Object { table: names::table(DEFAULT_NAMESPACE, "counters").into(), key: (*b"k").into() };
     for (lost, gate) in (0..LOSSES).zip(&gates) {
         engine.until_at_gate(gate, 1);
         assert!(!is_named(&engine));

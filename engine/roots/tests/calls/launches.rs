@@ -34,12 +34,13 @@ impl TestEngine {
     pub(super) fn wait_keys(&self) -> BTreeSet<Vec<u8>> {
         let mut keys = BTreeSet::new();
         for entry in self.entries() {
-            for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE)
+            for (object, value) in
+                entry.writes().filter(|(object, _)| *object.table == *wait::TABLE)
             {
                 if value.is_some() {
-                    keys.insert(object.key.clone())
+                    keys.insert(object.key.to_vec())
                 } else {
-                    keys.remove(&object.key)
+                    keys.remove(&*object.key)
                 };
             }
         }
@@ -260,7 +261,7 @@ fn a_root_that_waits_for_a_worker_gives_way_to_a_log_that_fills_up() {
 
     engine.fill_log();
     engine.until("its suspension", |engine| engine.counted(|m| &m.suspensions_total) > 0);
-    let is_queued = |key: &Vec<u8>| wait::Due::parse(key).is_some_and(|due| due.root == queued);
+    let is_queued = |key: &[u8]| wait::Due::parse(key).is_some_and(|due| due.root == queued);
     assert!(
         engine
             .entries()

@@ -102,7 +102,7 @@ impl TestEngine {
         self.until("an empty wait table", |engine| {
             let entries = engine.entries();
             let writes = entries.iter().flat_map(|entry| entry.writes());
-            let writes = writes.filter(|(object, _)| object.table == wait::TABLE);
+            let writes = writes.filter(|(object, _)| *object.table == *wait::TABLE);
             let last: std::collections::BTreeMap<_, _> = writes.collect();
             last.values().all(Option::is_none)
         });

@@ -5,6 +5,7 @@ use halfmoon_client::testing::{ENGINE, World};
 use halfmoon_wire::Incarnation;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX, narrow};
+use halfmoon_wire::payload::Body;
 use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::{Gate, OLDEST, TestEngine, keyed, returned};
@@ -49,6 +50,43 @@ fn batches_on_the_same_objects_each_count_once_also_after_the_log_is_trimmed() {
     engine.trim();
     let mut engine = engine.replaced_by((ENGINE, Incarnation(2)));
     assert_eq!(engine.result("add", "e", b"100"), [5]);
+}
+
+#[test]
+fn batches_that_meet_run_once_after_the_first_loss() {
+    let gate = Gate::default();
+    let mut engine = TestEngine::with_version(app(&gate), SAFE_DEFAULTS);
+    // So no reservation ends while a thread of the worker waits for a processor.
+    engine.world.round_ns = 5000;
+    let first = ["a", "b"].map(|key| engine.invoke(keyed("add", key, b"600")));
+    engine.until_at_gate(&gate, 2);
+    gate.open();
+    first.into_iter().for_each(|call| drop(engine.answer(call)));
+    assert_eq!(gate.arrived(), 3);
+
+    let calls = ["c", "d", "e", "f"].map(|key| engine.invoke(keyed("add", key, b"600")));
+    let mut numbers = calls.map(|call| returned(&engine.answer(call)).unwrap()[0]);
+    numbers.sort_unstable();
+    assert_eq!((numbers, gate.arrived()), ([3, 4, 5, 6], 3 + 4));
+}
+
+#[test]
+fn a_transaction_that_only_reads_leaves_a_record_if_it_is_wide_and_its_function_may_write() {
+    let look = |ctx: &mut Ctx, input: &[u8]| {
+        ctx.transaction(|txn| txn.read_many("t", &keys(input)).map(|_| Vec::new()))
+    };
+    let app = app(&Gate::new_open()).function("look", look);
+    let app = app.function_with(Function::new("only_look", look).read_only());
+    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    let (narrow, wide) = (narrow::READS_MAX, narrow::READS_MAX + 1);
+    for (function, count, commits) in
+        [("look", narrow, 0), ("only_look", wide, 0), ("look", wide, 1)]
+    {
+        engine.result(function, &format!("{count}"), count.to_string().as_bytes());
+        let entries = engine.entries();
+        let found = entries.iter().filter(|entry| matches!(entry.body, Body::Commit { .. }));
+        assert_eq!(found.count(), commits, "{function} of {count}");
+    }
 }
 
 #[test]

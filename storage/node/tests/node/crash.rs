@@ -16,7 +16,7 @@ type Values = BTreeMap<u8, Option<Vec<u8>>>;
 const TURNS: usize = 7;
 
 fn object(key: u8) -> Object {
-    Object { table: "ns.t".to_owned(), key: vec![key] }
+    Object { table: "ns.t".into(), key: [key].into() }
 }
 
 /// Copies a node's files as they are now. A node that crashes at this moment finds the same files when it

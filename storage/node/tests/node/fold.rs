@@ -33,7 +33,7 @@ enum BaseAnswer {
 }
 
 fn object(key: u8) -> Object {
-    Object { table: "ns.t".to_owned(), key: vec![key] }
+    Object { table: "ns.t".into(), key: [key].into() }
 }
 
 fn object_key(object: &Object) -> ObjectKey<'_> {

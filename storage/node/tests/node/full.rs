@@ -67,7 +67,7 @@ fn a_node_with_a_full_disk_makes_room_by_folding_and_trimming() {
     // Each round writes some records, and trims those of the round before.
     let mut folded = 0;
     let mut do_round = |sequencer: &mut Sequencer, node: &mut Node, round: u8| {
-        let object = Object { table: "ns.t".to_owned(), key: vec![round % 7] };
+        let object = Object { table: "ns.t".into(), key: [round % 7].into() };
         sequencer.write(&object, Some(Stored::Inline(vec![round; 1000])));
         sequencer.stream(400);
         sequencer.wait_until_durable(node);

@@ -20,7 +20,7 @@ const TICKET: Ticket =
     Ticket { line: Line { queue: 17, key: 18 }, number: Some(SeqNum(19)), has_turn: true };
 
 fn object() -> Object {
-    Object { table: "shop/hotels".to_owned(), key: vec![0, 1, 2] }
+    Object { table: "shop/hotels".into(), key: [0, 1, 2].into() }
 }
 
 /// An Init of this root. Root 1 has all optional fields, and other roots have none of them.

@@ -10,6 +10,7 @@
 //! nothing for the others. Packed lists exist since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use super::{Object, Stored, WHAT, put_value, take_object};
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES, narrow};
@@ -140,16 +141,15 @@ pub(super) fn take_writes(reader: &mut Reader<'_>) -> Result<Vec<Write>, DecodeE
             return Err(reader.invalid_value(writes.len() as u64));
         }
         if reader.is_skimming() {
-            writes.push((Object { table: String::new(), key: Vec::new() }, None));
+            writes.push((Object { table: Arc::default(), key: Arc::default() }, None));
             continue;
         }
+        let name = Arc::<str>::from(table.name);
         writes.reserve(table.places.len());
         for index in 0..table.places.len() {
             let (key, value) = table.get(index)?;
-            writes.push((
-                Object { table: table.name.to_owned(), key: key.to_vec() },
-                take_packed(value)?,
-            ));
+            writes
+                .push((Object { table: Arc::clone(&name), key: key.into() }, take_packed(value)?));
         }
     }
     let is_valid = reader.is_skimming() || is_to_pack(&writes);
@@ -165,7 +165,7 @@ pub(super) fn find_write(
     if let Some(tables) = take_table_count(&mut reader)? {
         for _ in 0..tables {
             let table = Table::decode(&mut reader)?;
-            if table.name == object.table {
+            if table.name == &*object.table {
                 return table.find(&object.key);
             }
         }
@@ -174,7 +174,7 @@ pub(super) fn find_write(
 
     for _ in 0..reader.count(TAGS_MAX)? {
         let (table, key) = (reader.bytes(VALUE_MAX_BYTES)?, reader.bytes(KEY_MAX_BYTES)?);
-        if key == object.key && table == object.table.as_bytes() {
+        if key == &*object.key && table == object.table.as_bytes() {
             return Reader::new(reader.rest(), WHAT).option(Stored::decode).map(Some);
         }
         reader.option(Stored::decode)?;
@@ -188,7 +188,8 @@ mod tests {
     use crate::ValueId;
 
     fn write(number: usize) -> Write {
-        let object = Object { table: format!("t{}", number % 3), key: vec![7; number / 3] };
+        let object =
+            Object { table: format!("t{}", number % 3).into(), key: vec![7; number / 3].into() };
         let value = match number % 4 {
             0 => None,
             1 => Some(Stored::Large(ValueId(number as u128))),

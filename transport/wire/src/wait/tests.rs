@@ -4,7 +4,7 @@ use crate::RunId;
 use crate::payload::{Init, Mode, Stored};
 
 fn watched(key: &[u8]) -> Object {
-    Object { table: "ns/t".to_owned(), key: key.to_vec() }
+    Object { table: "ns/t".into(), key: key.into() }
 }
 
 fn image_of(rest: Rest) -> Image {

@@ -32,11 +32,12 @@ impl View {
             } else if let Some(ticket) = entry.init.as_ref().and_then(|init| init.ticket()) {
                 view.lines.note_awake(ticket.standing(entry.instance, seq));
             }
-            for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE)
+            for (object, value) in
+                entry.writes().filter(|(object, _)| *object.table == *wait::TABLE)
             {
                 match value {
-                    Some(_) => view.table.insert(object.key.clone()),
-                    None => view.table.remove(&object.key),
+                    Some(_) => view.table.insert(object.key.to_vec()),
+                    None => view.table.remove(&*object.key),
                 };
             }
         }
@@ -70,7 +71,7 @@ impl World {
             for (object, value) in entry.writes().filter(|(it, _)| it.key[0] == wait::LINE_MARK) {
                 match value {
                     Some(_) => marks.insert(object.key.clone()),
-                    None => marks.remove(&object.key),
+                    None => marks.remove(&*object.key),
                 };
             }
         }

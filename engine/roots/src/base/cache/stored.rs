@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     fn object(key: u8) -> Object {
-        Object { table: "t".to_owned(), key: vec![key] }
+        Object { table: "t".into(), key: [key].into() }
     }
 
     fn value(len: usize) -> Rc<StoredValue> {

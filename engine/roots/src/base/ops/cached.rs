@@ -43,14 +43,25 @@ impl EngineOps {
         self.hit(self.key_of_base(tag, cursor)?, object).map(|base| as_of(base, cursor))
     }
 
-    /// Notes that the fetch of a base begins. Returns the key for [`Self::keep_base`].
-    pub(super) fn want_base(&self, tag: Tag, cursor: SeqNum) -> Option<Key> {
-        self.key_of_base(tag, cursor)
-            .inspect(|key| self.base.cache.want(*key, self.base.log.applied()))
+    /// Keeps a base whose fetch has begun at the position `began`, and of which the cache has not known. The
+    /// index shows whether a record has come meanwhile, unless it has forgotten that much (C3).
+    pub(super) fn keep_one_of_many(
+        &self,
+        tag: Tag,
+        began: SeqNum,
+        object: &Object,
+        base: &Base<Value>,
+    ) {
+        if let Some(key) =
+            self.key_of_base(tag, began).filter(|_| self.base.log.index_start() <= began)
+        {
+            self.base.cache.want(key, began);
+            self.keep_base(key, began, object, base);
+        }
     }
 
     /// Keeps a base or a row, whose fetch has begun at the position `began`.
-    pub(super) fn keep_base(&self, key: Key, began: SeqNum, object: &Object, base: &Base<Value>) {
+    fn keep_base(&self, key: Key, began: SeqNum, object: &Object, base: &Base<Value>) {
         self.base.cache.fill(key, began, object, map_value(base.clone(), |value| value.bytes()));
         self.count_miss();
     }

@@ -15,6 +15,9 @@ use crate::base::stores::External;
 
 /// The most bases in one request. A node reads them one after the other.
 const BASES_MAX: usize = 64;
+/// The cache does not learn that objects are absent if more bases than this are fetched at once. Those are
+/// mostly new keys, which are written next.
+const ABSENT_CACHED_MAX: usize = 128;
 
 /// The value of an object, if it is known. `Some(None)`: the object does not exist.
 type Found = Option<Option<Value>>;
@@ -48,12 +51,15 @@ impl EngineOps {
         let _under_way = self.begin_operation();
         log.wait_applied(cursor).await?;
 
-        // Nothing in this loop waits, so the index stays as it is.
+        // Nothing in these loops waits, so the index stays as it is. In a short loop, the processor has many
+        // look-ups under way at once.
+        let tags = Vec::from_iter(objects.iter().map(|object| object.tag()));
+        let lasts = Vec::from_iter(tags.iter().map(|tag| log.tag_end(*tag).1));
         let (min_folded, mut records, mut bases) =
             (log.index_start(), BTreeMap::<_, Vec<_>>::new(), Vec::new());
         for (index, object) in objects.iter().copied().enumerate() {
-            let tag = object.tag();
-            match log.read_prev(tag, cursor).await? {
+            let (tag, last) = (tags[index], Some(lasts[index]).filter(|it| *it != SeqNum::ZERO));
+            match if last > Some(cursor) { log.read_prev(tag, cursor).await? } else { last } {
                 Some(seq) => {
                     match log.with_cached(seq, |record| in_record(record.payload(), object)) {
                         Some(value) => found[index] = value,
@@ -72,8 +78,9 @@ impl EngineOps {
             bases.clear();
         }
         let of_records = records.iter().map(|(seq, wanted)| self.find_in_record(*seq, wanted));
-        let of_bases =
-            bases.chunks(BASES_MAX).map(|wanted| self.find_bases(wanted, min_folded, cursor));
+        let caches_absent = bases.len() <= ABSENT_CACHED_MAX;
+        let of_bases = bases.chunks(BASES_MAX);
+        let of_bases = of_bases.map(|it| self.find_bases(it, min_folded, cursor, caches_absent));
         let (of_records, of_bases) =
             try_join(try_join_all(of_records), try_join_all(of_bases)).await?;
         of_records
@@ -102,16 +109,16 @@ impl EngineOps {
         wanted: &[Wanted<'_>],
         min_folded: SeqNum,
         cursor: SeqNum,
+        caches_absent: bool,
     ) -> Result<Vec<(usize, Found)>, OpsError> {
         let (_lap, began) = (self.lap(Stage::Read), self.base.log.applied());
-        let cached_as =
-            Vec::from_iter(wanted.iter().map(|(_, tag, _)| self.want_base(*tag, cursor)));
         let keys = Vec::from_iter(wanted.iter().map(|(.., object)| &object.key[..]));
         let (table, deadline_ns) = (&wanted[0].2.table, self.deadline_ns());
         let bases = self.base.state.bases(table, &keys, min_folded, cursor, deadline_ns).await?;
 
         let mut found = Vec::with_capacity(wanted.len());
-        for (((index, _, object), key), base) in wanted.iter().zip(cached_as).zip(bases) {
+        for ((index, tag, object), base) in wanted.iter().zip(bases) {
+            let is_cached = caches_absent || !matches!(base, ShortBase::Absent);
             let base = Base::Value(match base {
                 ShortBase::Absent => None,
                 ShortBase::Present(seq, value) => {
@@ -119,7 +126,9 @@ impl EngineOps {
                 }
                 ShortBase::Other => continue,
             });
-            key.inspect(|key| self.keep_base(*key, began, object, &base));
+            if is_cached {
+                self.keep_one_of_many(*tag, began, object, &base);
+            }
             found.push((*index, in_base(base)));
         }
         Ok(found)

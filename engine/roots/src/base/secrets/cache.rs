@@ -37,7 +37,7 @@ impl Cache {
         let (log, at) = (&base.log, base.log.applied());
         let last =
             log.read_prev(secret.tag(), at).await.map_err(|error| Stop::Ops(error.into()))?;
-        if let Some(cached) = self.0.borrow_mut().get_mut(&secret.key) {
+        if let Some(cached) = self.0.borrow_mut().get_mut(&*secret.key) {
             // The index shows a change only if it still has all records after `as_of`.
             let is_covered = log.index_start() <= cached.as_of || broken!(TrimmedChangeMissed);
             if is_covered && last <= Some(cached.as_of) {
@@ -52,11 +52,11 @@ impl Cache {
         let sealed =
             written.and_then(|it| Some((Bytes::copy_from_slice(&it.value?.bytes()), it.seq)));
         let mut cache = self.0.borrow_mut();
-        cache.remove(&secret.key);
+        cache.remove(&*secret.key);
         if cache.len() >= CACHED_MAX {
             cache.pop_first();
         }
-        cache.insert(secret.key.clone(), Cached { sealed: sealed.clone(), as_of: look.at() });
+        cache.insert(secret.key.to_vec(), Cached { sealed: sealed.clone(), as_of: look.at() });
         Ok(sealed)
     }
 }

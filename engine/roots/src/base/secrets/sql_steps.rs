@@ -38,7 +38,7 @@ pub(crate) async fn last(
     secret: &str,
 ) -> Result<Option<Bytes>, Halt> {
     let (steps, object) = (&base.secrets.sql_steps, step_object(namespace, secret));
-    let unwritten = steps.unwritten.borrow().get(&object.key).cloned().flatten();
+    let unwritten = steps.unwritten.borrow().get(&*object.key).cloned().flatten();
     match unwritten {
         Some(step) => Ok(Some(step)),
         None => Ok(steps.written.read(base, &object).await?.map(|(step, _)| step)),
@@ -52,13 +52,13 @@ pub(crate) fn note(base: &Rc<Base>, namespace: &str, secret: &str, step: Bytes) 
     }
     let mut unwritten = base.secrets.sql_steps.unwritten.borrow_mut();
     let objects = [secret_object(namespace, secret), step_object(namespace, secret)];
-    if let Some(next) = unwritten.get_mut(&objects[1].key) {
+    if let Some(next) = unwritten.get_mut(&*objects[1].key) {
         *next = Some(step);
     } else if unwritten.len() < DATABASES_MAX {
         let key = objects[1].key.clone();
         // An engine without room for a task writes a later step.
         if base.executor.spawn(keep_writing(Rc::clone(base), objects)).is_ok() {
-            unwritten.insert(key, Some(step));
+            unwritten.insert(key.to_vec(), Some(step));
         }
     }
 }
@@ -66,15 +66,15 @@ pub(crate) fn note(base: &Rc<Base>, namespace: &str, secret: &str, step: Bytes) 
 /// Writes the steps in one database, until a pause has had none.
 async fn keep_writing(base: Rc<Base>, [secret, object]: [Object; 2]) {
     let unwritten = &base.secrets.sql_steps.unwritten;
-    let next = || unwritten.borrow().get(&object.key).cloned().flatten();
+    let next = || unwritten.borrow().get(&*object.key).cloned().flatten();
     while let Some(step) = next() {
         let is_written = write(&base, &secret, &object, step.clone()).await.is_ok();
         if is_written && next() == Some(step) {
-            unwritten.borrow_mut().insert(object.key.clone(), None);
+            unwritten.borrow_mut().insert(object.key.to_vec(), None);
         }
         base.executor.sleep(PAUSE_NS).await;
     }
-    unwritten.borrow_mut().remove(&object.key);
+    unwritten.borrow_mut().remove(&*object.key);
 }
 
 /// Only a secret that is set has a step. So the limit of secrets holds for these objects, too.
@@ -87,5 +87,5 @@ async fn write(base: &Rc<Base>, secret: &Object, object: &Object, step: Bytes) -
 }
 
 pub(super) fn step_object(namespace: &str, secret: &str) -> Object {
-    Object { table: TABLE.to_owned(), ..secret_object(namespace, secret) }
+    Object { table: TABLE.into(), ..secret_object(namespace, secret) }
 }

@@ -59,11 +59,11 @@ fn chosen<const N: usize>(acts: [(Act, bool); N]) -> Vec<Act> {
 /// The objects of users' tables that a root waits for.
 pub(super) fn awaited(rest: Option<&Rest>) -> Vec<Awaited> {
     let Some(Rest::Waiting { objects, .. }) = rest else { return Vec::new() };
-    let of_users = objects.iter().filter(|object| object.table != wait::TABLE);
+    let of_users = objects.iter().filter(|object| *object.table != *wait::TABLE);
     of_users
         .filter_map(|object| {
-            let key = String::from_utf8(object.key.clone()).ok()?;
-            Some(Awaited { table: object.table.clone(), key })
+            let key = String::from_utf8(object.key.to_vec()).ok()?;
+            Some(Awaited { table: object.table.to_string(), key })
         })
         .collect()
 }

@@ -51,7 +51,7 @@ impl Children {
         wait: &Wait,
         at: SeqNum,
     ) -> Result<bool, Unanswered> {
-        let awaited = wait.conditions.iter().filter(|(object, _)| object.table == wait::TABLE);
+        let awaited = wait.conditions.iter().filter(|(object, _)| *object.table == *wait::TABLE);
         let is_join = awaited.clone().next().is_some() && !broken!(ParentToldFirst);
         if !is_join {
             return Ok(true);

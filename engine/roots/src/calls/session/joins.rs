@@ -98,7 +98,7 @@ impl Session {
 /// The children for which a function waits. `None`: it waits for something else, too.
 fn children_in(wait: &Wait) -> Option<Vec<InstanceId>> {
     let children = wait.conditions.iter().map(|(object, _)| {
-        let id = object.key.last_chunk().filter(|_| object.table == wait::TABLE)?;
+        let id = object.key.last_chunk().filter(|_| *object.table == *wait::TABLE)?;
         Some(InstanceId(u128::from_be_bytes(*id)))
     });
     children.collect::<Option<Vec<_>>>().filter(|children| !children.is_empty())

@@ -336,7 +336,10 @@ impl Session {
         }
         let object = child::object(self.attempt.identity().root, key);
         let spec = TableSpec::new(&object.table, Protocol::HalfmoonRead);
-        Some((TableSpec { transactional: true, watched: true, ..spec }, Cow::Owned(object.key)))
+        Some((
+            TableSpec { transactional: true, watched: true, ..spec },
+            Cow::Owned(object.key.to_vec()),
+        ))
     }
 
     /// Refuses a table that is not declared. If such a table could be used, its first use would give it a

@@ -76,7 +76,7 @@ impl Session {
         };
 
         let (object, at) = (
-            Object { table: table.name.to_string(), key: key.to_vec() },
+            Object { table: table.name.as_str().into(), key: key.into() },
             self.attempt.point().cursor,
         );
         let ops = EngineOps::new(self.calls.base.clone(), self.tree.clone());

@@ -252,7 +252,7 @@ impl Steps {
 
         for (object, _) in conditions {
             detail.add(&[if detail.is_empty() { b"for " } else { b", or for " }]);
-            match object.key.last_chunk().filter(|_| object.table == wait::TABLE) {
+            match object.key.last_chunk().filter(|_| *object.table == *wait::TABLE) {
                 Some(child) => {
                     let child = InstanceId(u128::from_be_bytes(*child));
                     detail.add(&[format!("its child {child}").as_bytes()]);

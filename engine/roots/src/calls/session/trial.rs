@@ -381,7 +381,7 @@ impl Instance<'_> {
         let spec = |table| base.registry.borrow().table_for(namespace, table, look.at(), look.at());
         let read = async |table, key: &[u8]| {
             let Some(spec) = spec(table) else { return Ok(None) };
-            let object = Object { table: spec.name.clone(), key: key.to_vec() };
+            let object = Object { table: spec.name.as_str().into(), key: key.into() };
             outside::read(&look.ops, &spec, &object, look.at()).await
         };
 

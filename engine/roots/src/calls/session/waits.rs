@@ -121,7 +121,7 @@ impl Session {
         for Until { table, key, seen } in request.conditions {
             match self.readable(table, key) {
                 Some((spec, key)) if spec.watched && key.len() <= KEY_MAX_BYTES => {
-                    conditions.push((Object { table: spec.name, key: key.to_vec() }, seen));
+                    conditions.push((Object { table: spec.name.into(), key: key.into() }, seen));
                 }
                 Some(_) => {
                     return refuse(&format!(

@@ -53,11 +53,11 @@ pub(crate) async fn forget_children(
 ) -> Result<(), Halt> {
     let mut from = child::object(parent, &[]).key;
     let end = end_of(&from);
-    while from != end {
+    while *from != *end {
         let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
         detached::forget_children(&Look::new(&calls.base).ops, &page.keys, horizon, condition)
             .await?;
-        from = page.end;
+        from = page.end.into();
     }
     Ok(())
 }

@@ -517,7 +517,7 @@ mod tests {
                 0,
             );
         }
-        assert_eq!(pages.of(Topic::of(&timer).unwrap()).take_ripe(5, 1, 0).keys, [timer]);
+        assert_eq!(pages.of(Topic::of(&timer).unwrap()).take_ripe(5, 1, 0).keys, [&*timer]);
     }
 
     #[test]

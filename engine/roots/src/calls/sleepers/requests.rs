@@ -235,7 +235,7 @@ pub(crate) async fn resolve(base: &Rc<Base>, request: Resolve) -> Resolved {
         return Resolved::Unreadable(why);
     }
 
-    let (promise, value) = (Object { table, key }, Value::from(value));
+    let (promise, value) = (Object { table: table.into(), key: key.into() }, Value::from(value));
     let try_resolve = async || {
         let look = Look::new(base);
         Ok(match watch::resolve(&look.ops, &promise, &value, look.at()).await? {

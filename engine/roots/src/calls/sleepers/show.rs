@@ -88,7 +88,7 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
 
 /// The child whose end a watched object gets, if it is such an object.
 pub(crate) fn child_in(object: &halfmoon_protocol::Object) -> Option<InstanceId> {
-    let child = object.key.last_chunk().filter(|_| object.table == wait::TABLE)?;
+    let child = object.key.last_chunk().filter(|_| *object.table == *wait::TABLE)?;
     Some(InstanceId(u128::from_be_bytes(*child)))
 }
 

@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_mark_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher() {
-        let mut objects = [0, 1, 2, 3].map(|key| Object { table: "t".to_owned(), key: vec![key] });
+        let mut objects = [0, 1, 2, 3].map(|key| Object { table: "t".into(), key: [key].into() });
         objects.sort_by_key(|object| wait::mark(object).key);
         let watcher = |index: usize| wait::watch(&objects[index], InstanceId(7));
         let page = RangePage { keys: vec![watcher(1)], end: watcher(3) };

@@ -135,6 +135,6 @@ async fn read(
     key: &[u8],
     at: SeqNum,
 ) -> Result<Option<Vec<u8>>, Halt> {
-    let object = payload::Object { table: table.name.clone(), key: key.to_vec() };
+    let object = payload::Object { table: table.name.as_str().into(), key: key.into() };
     Ok(outside::read(ops, table, &object, at).await?.map(|value| value.bytes().into()))
 }

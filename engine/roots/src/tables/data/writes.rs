@@ -18,6 +18,8 @@ use crate::tables::scans::{self, Scans};
 
 /// The most objects that are written at once. They share messages and flushes.
 const AT_ONCE_MAX: usize = 480;
+/// The same if a record takes that many.
+const WIDE_AT_ONCE_MAX: usize = 5 * AT_ONCE_MAX;
 /// No cells are deleted while the engine has this many tombstones under way. So the limit for these is not
 /// reached, and garbage collection can delete all tombstones.
 const TOMBSTONES_MAX: usize = 256;
@@ -93,9 +95,9 @@ async fn write_all(
     // Of several writes to a key, the last one counts.
     let mut last = BTreeMap::new();
     last.extend(objects.into_iter().map(|Object { key, value }| (key, value)));
-    let object = |key| payload::Object { table: declared.name.clone(), key };
+    let object = |key| payload::Object { table: declared.name.as_str().into(), key };
     let writes: Vec<Write> =
-        last.into_iter().map(|(key, value)| (object(key), value.map(Value::from))).collect();
+        last.into_iter().map(|(key, value)| (object(key.into()), value.map(Value::from))).collect();
 
     let ops = batch_ops(base, 0);
     for (_, value) in &writes {
@@ -104,7 +106,10 @@ async fn write_all(
     }
 
     let mut kept = 0;
-    for (index, some) in writes.chunks(AT_ONCE_MAX).enumerate() {
+    let is_wide = outside::is_wide(&ops, &as_logged(base, declared, base.log.applied()));
+    for (index, some) in
+        writes.chunks(if is_wide { WIDE_AT_ONCE_MAX } else { AT_ONCE_MAX }).enumerate()
+    {
         match wait_while(base, || shortage(base, declared, some)).await {
             Err(NotDone::Busy(why)) if index > 0 => return Err(NotDone::Unsure(why)),
             waited => waited?,
@@ -112,7 +117,7 @@ async fn write_all(
 
         let held = base.hold(base.log.applied());
         let table = as_logged(base, declared, held.get());
-        let parts = outside::parts(&table, some);
+        let parts = outside::parts(&ops, &table, some);
         let write = async |part| match existing {
             Existing::Replaced => {
                 write_part(base, &table, part, held.get()).await.map(|()| Some(0))
@@ -195,9 +200,11 @@ async fn add_part(
     let ops = batch_ops(base, 0);
     for _ in 0..TRIES_MAX {
         let (at, mut new, mut kept) = (base.log.applied(), Vec::new(), 0);
-        let reads = writes.iter().map(|(object, _)| outside::read(&ops, table, object, at));
-        for (found, write) in join_all(reads).await.into_iter().zip(writes) {
-            match found? {
+        let objects = Vec::from_iter(writes.iter().map(|(object, _)| object));
+        for (found, write) in
+            outside::read_many(&ops, table, &objects, at).await?.into_iter().zip(writes)
+        {
+            match found {
                 Some(found) => {
                     kept += u64::from(Some(found.bytes()) != write.1.as_ref().map(Value::bytes))
                 }

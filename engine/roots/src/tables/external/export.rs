@@ -206,7 +206,8 @@ impl External<'_> {
     ) -> Result<Vec<Outgoing>, Halt> {
         let some: Vec<Vec<u8>> = keys.drain(..keys.len().min(*at_once)).collect();
         let ops = batch_ops(self.base, VALUE_MAX_BYTES);
-        let object = |key: &Vec<u8>| Object { table: self.claim.table.clone(), key: key.clone() };
+        let object =
+            |key: &Vec<u8>| Object { table: self.claim.table.as_str().into(), key: key[..].into() };
         let results = join_all(some.iter().map(|key| read(&ops, object(key)))).await;
 
         // Without room for any object, it would be of no use to go on.
@@ -279,7 +280,7 @@ impl Outgoing {
     pub(super) fn row(&self, era: u32) -> Row {
         let value = self.written.value.as_ref().filter(|value| !external::is_deletion(*value));
         let (key, rank) = (self.object.key.clone(), Rank::at(era, self.written.seq));
-        Row { key, rank, value: value.map(Value::bytes) }
+        Row { key: key.to_vec(), rank, value: value.map(Value::bytes) }
     }
 }
 
@@ -317,7 +318,7 @@ mod tests {
         while !unread.is_empty() {
             room.set(8);
             let some = table.read_some(&mut unread, &read).now_or_never().unwrap().ok().unwrap();
-            found.extend(some.into_iter().map(|outgoing| outgoing.object.key));
+            found.extend(some.into_iter().map(|outgoing| outgoing.object.key.to_vec()));
         }
         assert_eq!(found, keys);
         assert!(reads.get() < 2 * keys.len(), "{} reads", reads.get());

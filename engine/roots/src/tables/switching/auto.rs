@@ -184,6 +184,6 @@ impl Choices {
         self.probes.set(number);
         let key = (engine.0 % PROBES_MAX).to_le_bytes().to_vec();
         let rank = WriteRank { cursor: applied, counter: number, instance: InstanceId(0) };
-        (Object { table: PROBES_TABLE.to_owned(), key }, rank)
+        (Object { table: PROBES_TABLE.into(), key: key.into() }, rank)
     }
 }

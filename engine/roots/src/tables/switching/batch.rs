@@ -93,7 +93,7 @@ impl<'a> Batches<'a> {
 
         let mut tasks = Vec::with_capacity(size);
         for key in left.drain(..size) {
-            let object = Object { table: self.table.to_owned(), key: key.clone() };
+            let object = Object { table: self.table.into(), key: key[..].into() };
             let task = work_on(Rc::clone(self.base), ops.clone(), object, self.phase);
             tasks.push((key, self.base.executor.spawn(task)));
         }

@@ -210,6 +210,7 @@ impl<'a> Keys<'a> {
 /// value from before it is in an earlier record, in a base or in a cell.
 fn written(table: &str, record: RecordRef<'_>) -> Vec<Key> {
     let Ok(entry) = Entry::decode(record.payload()) else { return Vec::new() };
-    let written = entry.writes().filter(|(object, value)| object.table == table && value.is_some());
-    written.map(|(object, _)| object.key.clone()).collect()
+    let written =
+        entry.writes().filter(|(object, value)| *object.table == *table && value.is_some());
+    written.map(|(object, _)| object.key.to_vec()).collect()
 }

@@ -118,12 +118,13 @@ impl TestEngine {
             for (object, value) in entry.writes() {
                 let key = object.key.clone();
                 match value {
-                    Some(Stored::Inline(bytes)) => all.insert(key, bytes.clone()),
-                    Some(Stored::Large(id)) => {
-                        all.insert(key.clone(), stored[&((TABLE.to_owned(), key), *id)].clone())
-                    }
+                    Some(Stored::Inline(bytes)) => all.insert(key.to_vec(), bytes.clone()),
+                    Some(Stored::Large(id)) => all.insert(
+                        key.to_vec(),
+                        stored[&((TABLE.to_owned(), key.to_vec()), *id)].clone(),
+                    ),
                     Some(Stored::Patched(_)) => panic!("only transactions write patches"),
-                    None => all.remove(&key),
+                    None => all.remove(&*key),
                 };
             }
         }

@@ -24,7 +24,7 @@ impl Cluster {
     pub(super) fn read_row(&mut self, key: &str) -> Result<(String, bool), String> {
         let base = &self.engine.inner.base;
         let (ops, cursor) = (base.ops(), base.log.applied());
-        let object = halfmoon_protocol::Object { table: LOG.into(), key: key.into() };
+        let object = halfmoon_protocol::Object { table: LOG.into(), key: key.as_bytes().into() };
         self.database.requests.take();
         let found = self.engine.world.run(async move { ops.exported(&object, cursor).await });
         let Some(Base::Value(written)) = found.map_err(|error| error.to_string())? else {

@@ -148,7 +148,7 @@ impl Run {
 
     /// A record that writes an object, deletes it, or lets it name its stored value.
     fn draw_record(&mut self) -> Bytes {
-        let object = Object { table: "t".to_owned(), key: self.number().to_vec() };
+        let object = Object { table: "t".into(), key: self.number().into() };
         let len = self.len().min(limits::INLINE_MAX_BYTES);
         let value = match self.below(4) {
             0 => None,
