@@ -196,6 +196,10 @@ pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
 pub const STORE_BUFFER_MAX_BYTES: u64 = 64 << 20;
 /// Between these limits, a buffer has the memory of its part's block cache divided by this number.
 pub const STORE_BUFFER_SHARE: u64 = 8;
+/// The filter of a part's bases takes the memory of its block cache divided by this number.
+pub const STORE_FILTER_SHARE: u64 = 4;
+/// A buffer is also written after a fold of this many keys.
+pub const STORE_RUN_KEYS: usize = 16 * 1024;
 /// The most full buffers of a keyspace that wait to be written, as they do during a merge. Then writes wait.
 /// At four, the database would stop them itself, and for good if its thread has failed.
 pub const STORE_FULL_BUFFERS_MAX: usize = 3;
@@ -338,10 +342,10 @@ pub const LAG_SEGMENTS_MAX: u64 = 512;
 pub const RECYCLED_FIRST_MAX: usize = 8;
 /// Records are collected in memory until they have this many bytes. Then they are folded together, in one
 /// batch of the embedded database.
-pub const FOLD_PIECE_BYTES: usize = 4 << 20;
+pub const FOLD_PIECE_BYTES: usize = 8 << 20;
 /// After this many such folds, the changes are made durable. So a node that crashes folds no more than this
 /// again, and a long log is trimmed in steps of this length.
-pub const FOLD_SYNC_PIECES: usize = 8;
+pub const FOLD_SYNC_PIECES: usize = 4;
 /// The most bytes of records that are gathered for folding in one turn of the main thread, so that other work
 /// is not delayed.
 pub const FOLD_TURN_BYTES: usize = 256 << 10;

@@ -49,6 +49,7 @@ use bytes::Bytes;
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Delete, Fold, Key, RangeEnds, Sweep, Task, TaskResult};
 use halfmoon_log::LogState;
+use halfmoon_wire::limits::RECORD_MAX_BYTES;
 use halfmoon_wire::{Message, Records, Retention, SeqNum, ValueId, broken};
 
 use super::Core;
@@ -534,7 +535,8 @@ impl<D: Disk> Core<D> {
     /// Folds the next records, or reads them first. Returns whether there is more to do without waiting.
     fn fold(&mut self) -> bool {
         let cycle = &mut self.collecting.cycle;
-        let is_full = cycle.record_bytes >= FOLD_PIECE_BYTES;
+        let has_room = self.room.may_fold(cycle.record_bytes + RECORD_MAX_BYTES);
+        let is_full = cycle.record_bytes >= FOLD_PIECE_BYTES || cycle.record_bytes > 0 && !has_room;
         if cycle.read_upto == cycle.goal || (is_full && !cycle.is_reading) {
             if self.room.may_fold(cycle.record_bytes) {
                 self.fold_records();

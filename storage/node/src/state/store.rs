@@ -1,12 +1,13 @@
 //! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own. Several read
 //! short values, and one does the reads that may take long. In each part of the store, one writes, one has
-//! table files merged, one sends new files to the disk, and one passes over deleted keys. One more looks
-//! after the segments with large values.
+//! table files merged, one sends new files to the disk, one passes over deleted keys, and one makes the
+//! filter of bases. One more looks after the segments with large values.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
 //! durably.
 
+mod absent;
 mod buffers;
 mod close;
 mod contents;
@@ -240,11 +241,16 @@ impl Store {
         let ((passes, due), passed) = (sync_channel(emptied::WAITING_MAX), part.clone());
         self.spawn("store-gaps", move || emptied::run(&passed, due))?;
 
+        let ((filters, due), bases, values) =
+            (sync_channel(1), part.absent.clone(), part.values.clone());
+        self.spawn("store-filter", move || absent::run(&bases, &values, &due))?;
+
         Ok(PartWriter {
             embedded: part.clone(),
             garbage: GarbageCounter::new(merges, stagger),
             buffers: Buffers::new(part, stagger, writeback).at_most(setup.buffer_bytes_max),
             passes,
+            filters,
             reports: reports.clone(),
         })
     }

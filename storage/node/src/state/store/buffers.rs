@@ -3,6 +3,10 @@
 //! By itself, the database would flush tens of MiB of its journal at once, and a flush of the log would wait
 //! behind them. And it would write its buffers to table files at the same size on each member, and so at the
 //! same time.
+//!
+//! The keys of a fold are in order. In an empty buffer, each goes to the end, which is several times as quick
+//! as a place among the keys of earlier folds. So a large fold ends its buffer. Reads gain, too, because a
+//! table file has a filter, and a buffer has none.
 
 use std::sync::mpsc::SyncSender;
 
@@ -12,7 +16,7 @@ use super::embedded::{Embedded, MergedBy};
 use super::hidden;
 use crate::limits::{
     STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES, STORE_BUFFER_SHARE, STORE_FULL_BUFFERS_MAX,
-    STORE_JOURNAL_PIECE_BYTES,
+    STORE_JOURNAL_PIECE_BYTES, STORE_RUN_KEYS,
 };
 use crate::stagger::Stagger;
 
@@ -46,8 +50,13 @@ impl Buffers {
             embedded.unflushed_bytes = 0;
         }
 
-        for keyspace in [&embedded.cells, &embedded.values] {
-            if hidden::current_buffer_bytes(keyspace) < self.full_bytes {
+        let has_run = std::mem::take(&mut embedded.last_task_keys) >= STORE_RUN_KEYS
+            && embedded.merged_by == MergedBy::Node;
+        if has_run {
+            embedded.absent.note_large_fold(&embedded.values);
+        }
+        for (keyspace, has_run) in [(&embedded.cells, false), (&embedded.values, has_run)] {
+            if hidden::current_buffer_bytes(keyspace) < self.full_bytes && !has_run {
                 continue;
             }
             while hidden::full_buffers(keyspace) >= STORE_FULL_BUFFERS_MAX {

@@ -12,6 +12,7 @@ use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Outcome, Share, StoreContents, TaskResult, Writes};
 use halfmoon_wire::{SeqNum, broken};
 
+use super::absent::AbsentBases;
 use super::files::StoreFiles;
 use super::gaps::{self, Gaps};
 use super::hidden::{self, LsmError};
@@ -27,7 +28,7 @@ use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
     STORE_APART_BYTES, STORE_APART_UNDIVIDED_BYTES, STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES,
-    STORE_JOURNAL_BYTES, STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
+    STORE_FILTER_SHARE, STORE_JOURNAL_BYTES, STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
 };
 use crate::state::entry::{
     PIECE_HEAD_BYTES, Put, PutRule, is_immutable, parse_u64, piece_key, piece_offset,
@@ -72,6 +73,8 @@ pub(super) struct Embedded {
     /// The bytes of keys and values that the journal has gained since its last flush. Only the writing
     /// thread's clone counts them.
     pub(super) unflushed_bytes: u64,
+    /// The number of keys that the last task of garbage collection has written, in that clone.
+    pub(super) last_task_keys: usize,
     pub(super) database: Database,
     /// The keyspace of the cells.
     pub(super) cells: Keyspace,
@@ -84,6 +87,7 @@ pub(super) struct Embedded {
     pub(super) brake: Brake,
     pub(super) room: Arc<SharedRoom>,
     pub(super) gaps: Arc<Gaps>,
+    pub(super) absent: Arc<AbsentBases>,
 }
 
 /// The key of the *sync note*, which says how much of the node's logs the database has durably. The note also
@@ -167,6 +171,7 @@ impl Embedded {
             bookmark: cells.get(BOOKMARK_KEY)?.map_or_else(Vec::new, |found| found.to_vec()),
             merged_by,
             unflushed_bytes: 0,
+            last_task_keys: 0,
             database,
             cells,
             cells_place,
@@ -177,6 +182,7 @@ impl Embedded {
             brake,
             room: Arc::default(),
             gaps: Arc::new(Gaps::new(gaps::COST_LEAST)),
+            absent: Arc::new(AbsentBases::new(caches.block_bytes / STORE_FILTER_SHARE)),
         })
     }
 
@@ -300,6 +306,7 @@ impl Embedded {
                     lapsed.map_err(self.failed())?;
                     garbage.count_results(self, result_bytes);
                 }
+                self.last_task_keys = writes.len();
                 let changed = writes.into_keys().collect();
                 KeyValueEvent::TaskDone { result, changed }
             }
@@ -380,10 +387,11 @@ impl Embedded {
         let unpointed = of_cells.take_unpointed().into_iter().chain(of_values.take_unpointed());
         let mut used = of_cells.write(&self.cells, &mut batch, &self.large)?;
         used.extend(of_values.write(&self.values, &mut batch, &self.large)?);
-        batch.commit()?;
+        let written = changes.iter().filter_map(|(key, value)| value.and(Some(*key)));
+        self.absent.write(written.clone(), || batch.commit())?;
         self.large.note_changes(used);
         unpointed.for_each(|key| self.large.flaws.note_unpointed(key));
-        self.gaps.note_written(changes.iter().filter_map(|(key, value)| value.and(Some(*key))));
+        self.gaps.note_written(written);
         Ok(bytes)
     }
 

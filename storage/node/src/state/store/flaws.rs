@@ -80,14 +80,17 @@ impl Parts {
     pub(super) fn stored(&self, key: &[u8]) -> fjall::Result<Option<UserValue>> {
         let part = &self.all[self.partition.part_of(key)];
         let keyspace = part.keyspace(key);
-        let found = keyspace.get(key).or_else(|error| match Frame::damaged_of(keyspace, key) {
-            Some(frame) => {
-                let is_noted = self.large().flaws.note(key, Flaw::InFile(frame));
-                Err(if is_noted { noted() } else { error })
-            }
-            // The value may just have been mended.
-            None => keyspace.get(key),
-        })?;
+        let found =
+            part.absent.read(key, || keyspace.get(key)).or_else(
+                |error| match Frame::damaged_of(keyspace, key) {
+                    Some(frame) => {
+                        let is_noted = self.large().flaws.note(key, Flaw::InFile(frame));
+                        Err(if is_noted { noted() } else { error })
+                    }
+                    // The value may just have been mended.
+                    None => keyspace.get(key),
+                },
+            )?;
         part.results.shown(key, found)
     }
 

@@ -10,7 +10,7 @@
 //! The database makes one kind of step by itself: it moves level 0 into the next level with files, if no
 //! keys overlap and neither is being merged. That keeps L1, and so keys that come in order are written once.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use halfmoon_wire::broken;
 
@@ -19,6 +19,9 @@ pub(super) const LAST: u8 = 6;
 
 /// Level 0 is merged once it has this many files.
 const BUFFERS_MERGED: usize = 4;
+/// Large folds end their buffers early. Files with these bytes on average wait until they are twice as many.
+/// Each further file costs a read one filter, but each further merge writes all keys again.
+const FOLD_FILE_BYTES: Range<u64> = 256 << 10..4 << 20;
 
 /// A level is merged into the next one, unless that is more than this many times as large. A higher number
 /// means more writes, and fewer levels for reads to pass.
@@ -83,9 +86,13 @@ impl Levels {
     }
 
     /// Whether it is time for a step of [`Self::step_from`].
-    pub(super) const fn is_due(&self, step: Step) -> bool {
+    pub(super) fn is_due(&self, step: Step) -> bool {
         match step {
-            Step::Merge { from: 0, .. } => self.buffers >= BUFFERS_MERGED,
+            Step::Merge { from: 0, .. } => {
+                let are_of_folds =
+                    FOLD_FILE_BYTES.contains(&(self.of(0) / self.buffers.max(1) as u64));
+                self.buffers >= BUFFERS_MERGED << u8::from(are_of_folds)
+            }
             Step::Merge { from, into } => from < into && self.is_near(from, into),
             Step::Move { .. } | Step::Small => true,
         }

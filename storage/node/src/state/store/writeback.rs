@@ -30,8 +30,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(30);
 /// The pause between two flushes of a file. A merge goes on for at most this long during a flush.
 const STEP: Duration = Duration::from_millis(5);
 
-/// With more written buffers than this that are not merged yet, merges are behind. A merge begins at 4.
-const UNMERGED_MAX: usize = 8;
+/// With more written buffers than this that are not merged yet, merges are behind. A merge begins at 4,
+/// or at 8 after large folds.
+const UNMERGED_MAX: usize = 10;
 
 /// The directories of a keyspace. Each has files that are numbered in the order in which they were begun.
 pub(super) const DIRECTORIES: [&str; 2] = ["tables", "blobs"];

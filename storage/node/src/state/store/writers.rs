@@ -39,6 +39,8 @@ pub(super) struct PartWriter {
     pub(super) buffers: Buffers,
     /// Tells the thread that passes over deleted keys where to begin.
     pub(super) passes: SyncSender<Key>,
+    /// Asks for a new filter of the bases.
+    pub(super) filters: SyncSender<()>,
     pub(super) reports: Reports,
 }
 
@@ -108,6 +110,9 @@ impl PartWriter {
             self.reports.send(Err(self.embedded.failed()(error)));
         }
         self.garbage.merge_if_worthwhile(&self.embedded);
+        if self.embedded.absent.is_due(&self.embedded.values) {
+            self.filters.try_send(()).ok();
+        }
     }
 }
 
