@@ -14,12 +14,16 @@ use crate::build;
 use crate::run::{Tally, announce, has, must_run, root, succeeds};
 
 /// The operations whose instructions are counted: the name and a description of each.
-const COUNTED: [(&str, &str); 4] = [
+const COUNTED: [(&str, &str); 6] = [
     ("append", "an append through engine, sequencer and storage node, without I/O"),
     ("read", "a read of the latest record of a tag"),
     ("message", "a message over a lane within one process"),
     ("call", "a call that reads an object and writes one, without processes and HTTP"),
+    ("batch", "the reads and writes of ten objects in a transaction of 1,000, likewise"),
+    ("widest", "the same in a transaction of 10,000"),
 ];
+/// How much more an object may cost in the widest transaction, in percent.
+const WIDEST_MAY_RISE_PERCENT: u64 = 20;
 /// The functions of `bench/cost/src/rdma.rs` that are counted, each with the name of its count.
 const OVER_RDMA: [(&str, &str); 3] =
     [("rdma-send", "send"), ("rdma-receive", "receive"), ("rdma-idle", "poll_idle")];
@@ -170,6 +174,11 @@ fn count() -> anyhow::Result<Vec<(&'static str, u64)>> {
         let [few, many] = REPETITIONS.map(|times| instructions(&program, name, times));
         counts.push((name, (many? - few?) / (REPETITIONS[1] - REPETITIONS[0])));
     }
+    let [.., (_, batch), (_, widest)] = counts[..] else { anyhow::bail!("nothing is counted") };
+    anyhow::ensure!(
+        widest <= batch + batch * WIDEST_MAY_RISE_PERCENT / 100,
+        "ten objects take {batch} instructions among 1,000, but {widest} among 10,000"
+    );
     counts.extend(count_over_rdma(&program)?);
     // The program prints the work requests of a lone append, and fails if they are too many.
     let is_within = succeeds(Command::new(&program).args(["requests", "200"]))?;

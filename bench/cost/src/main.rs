@@ -18,8 +18,8 @@ use anyhow::Context as _;
 
 use append::Log;
 
-const USAGE: &str =
-    "say what to repeat (append, read, message, call, rdma or requests), and how often";
+const USAGE: &str = "say what to repeat (append, read, message, call, batch, widest, rdma or requests), \
+    and how often";
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -34,6 +34,8 @@ fn main() -> anyhow::Result<()> {
         "read" => Log::with_records()?.read(times),
         "message" => message::send(times),
         "call" => call::call(times),
+        "batch" => call::batches(times, 1000),
+        "widest" => call::batches(times, 10_000),
         "rdma" => rdma::exchange(times),
         "requests" => cluster::count_requests(times),
         _ => anyhow::bail!("{operation} is unknown: {USAGE}"),
