@@ -2,7 +2,7 @@
 //! storage node, and back to the engine.
 
 use anyhow::{Context as _, ensure};
-use halfmoon_index::{Limits, NewAppend, Outcome, Submissions, View};
+use halfmoon_index::{AppliedLog, Limits, NewAppend, Outcome, Submissions};
 use halfmoon_log::limits::WRITE_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId, Recovered, SegmentId};
 use halfmoon_order::{Order, Verdict, Window};
@@ -34,7 +34,7 @@ pub(crate) struct Log {
     /// The engine's unanswered appends.
     submissions: Submissions,
     /// The engine's copy of the log.
-    view: View,
+    applied_log: AppliedLog,
     /// The sequencer's state.
     order: Order,
     /// The sequencer's latest records.
@@ -52,7 +52,7 @@ impl Log {
     pub(crate) fn new() -> anyhow::Result<Self> {
         let mut log = Self {
             submissions: Submissions::new(ENGINE, INCARNATION),
-            view: View::new(Limits::default()),
+            applied_log: AppliedLog::new(Limits::default()),
             order: Order::new(EPOCH),
             window: Window::new(WINDOW_BYTES, SeqNum(1)),
             storage: halfmoon_log::Log::resume(CONFIG, Recovered::empty()),
@@ -62,7 +62,11 @@ impl Log {
 
         log.complete_writes();
         let opening = log.order.open(NOW_NS, &Open { members: MEMBERS.to_vec() }, &mut log.window);
-        log.view.enter(EpochStart { epoch: EPOCH, first: opening }, SeqNum::ZERO, &MEMBERS)?;
+        log.applied_log.enter(
+            EpochStart { epoch: EPOCH, first: opening },
+            SeqNum::ZERO,
+            &MEMBERS,
+        )?;
         log.submissions.enter(EPOCH);
         log.commit(opening)?;
         log.submissions.opened();
@@ -111,16 +115,16 @@ impl Log {
         let span = self.window.span(seq, 1).context("the record is not in the window")?;
         let checked = self.storage.accepted().check(span.records)?;
         self.storage.append(EPOCH, checked, span.records);
-        self.view.extend(EPOCH, seq, span.records)?;
+        self.applied_log.extend(EPOCH, seq, span.records)?;
         self.window.release(seq.next());
         self.complete_writes();
 
         for node in MEMBERS {
-            self.view.watermark(EPOCH, node, seq);
+            self.applied_log.watermark(EPOCH, node, seq);
         }
         let submissions = &mut self.submissions;
-        self.view.apply(usize::MAX, |record| submissions.applied(record))?;
-        self.view.trim_cache();
+        self.applied_log.apply(usize::MAX, |record| submissions.applied(record))?;
+        self.applied_log.trim_cache();
         Ok(())
     }
 
@@ -134,11 +138,11 @@ impl Log {
 
     /// Reads the latest record of a tag, `times` times. The tags take turns.
     pub(crate) fn read(&self, times: u64) -> anyhow::Result<()> {
-        let last = self.view.applied();
+        let last = self.applied_log.applied();
         for number in 0..times {
-            let latest = self.view.tags().read_prev(Tag(number % TAGS), last)?;
+            let latest = self.applied_log.tags().read_prev(Tag(number % TAGS), last)?;
             // `context` is inlined in some builds and not in others, which would change the count by 6 %.
-            let Some(record) = latest.and_then(|latest| self.view.record(latest)) else {
+            let Some(record) = latest.and_then(|latest| self.applied_log.record(latest)) else {
                 anyhow::bail!("a tag has no record in memory")
             };
             ensure!(record.payload().len() == PAYLOAD_BYTES, "a record has the wrong length");

@@ -11,7 +11,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use halfmoon_index::{Limits, Submissions, View};
+use halfmoon_index::{AppliedLog, Limits, Submissions};
 use halfmoon_transport::RemoteSpan;
 use halfmoon_wire::{
     Epoch, Incarnation, Message, NodeId, RecordRef, SeqNum, StoreStatus, StoreTroubles,
@@ -46,7 +46,7 @@ pub(crate) type Observer = Box<dyn FnMut(RecordRef<'_>)>;
 pub(crate) struct Core {
     pub(crate) executor: Executor,
     /// What this client knows of the log.
-    pub(crate) view: RefCell<View>,
+    pub(crate) applied_log: RefCell<AppliedLog>,
     pub(crate) arrivals: RefCell<Arrivals>,
     /// The appends that the sequencer has not answered.
     pub(crate) submissions: RefCell<Submissions>,
@@ -202,7 +202,7 @@ impl Core {
     ) -> Rc<Self> {
         Rc::new(Self {
             executor: Executor::new(now_ns),
-            view: RefCell::new(View::new(limits)),
+            applied_log: RefCell::new(AppliedLog::new(limits)),
             submissions: RefCell::new(Submissions::new(node, incarnation)),
             arrivals: RefCell::default(),
             appends: RefCell::default(),
@@ -231,12 +231,12 @@ impl Core {
 
     #[inline]
     pub(crate) fn applied(&self) -> SeqNum {
-        self.view.borrow().applied()
+        self.applied_log.borrow().applied()
     }
 
     #[inline]
     pub(crate) fn epoch(&self) -> Epoch {
-        self.view.borrow().epoch()
+        self.applied_log.borrow().epoch()
     }
 
     /// A random number below `limit`, by the generator xorshift64.

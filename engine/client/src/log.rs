@@ -205,7 +205,7 @@ impl Log {
     /// The last position known here to be committed.
     #[must_use]
     pub fn committed(&self) -> SeqNum {
-        self.0.view.borrow().committed()
+        self.0.applied_log.borrow().committed()
     }
 
     /// When a recent record came from the sequencer, by the executor's clock.
@@ -271,7 +271,7 @@ impl Log {
     #[must_use]
     pub fn members_behind(&self, ns: u64) -> Vec<NodeId> {
         let before_ns = self.sequencer_time_ns().unwrap_or(0).saturating_sub(ns);
-        self.0.view.borrow().members_behind(before_ns).collect()
+        self.0.applied_log.borrow().members_behind(before_ns).collect()
     }
 
     /// Whether all nodes speak this lane version ([`halfmoon_wire::version`]), as far as it is known here. If
@@ -294,32 +294,32 @@ impl Log {
     /// Whether the opening record of the current epoch is applied. From then on, appends are sent.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.0.view.borrow().is_open()
+        self.0.applied_log.borrow().is_open()
     }
 
     /// The safe point, as of the last position applied.
     #[must_use]
     pub fn safe_point(&self) -> SeqNum {
-        self.0.view.borrow().safe_point()
+        self.0.applied_log.borrow().safe_point()
     }
 
     /// The start of the log, as of the last position applied. The log begins after this position.
     #[must_use]
     pub fn start(&self) -> SeqNum {
-        self.0.view.borrow().tags().log_start()
+        self.0.applied_log.borrow().tags().log_start()
     }
 
     /// The index begins after this position. Reads of tags see all later records, up to the last one applied.
     /// They may also see some earlier ones. The value that an object had at this position is its base.
     #[must_use]
     pub fn index_start(&self) -> SeqNum {
-        self.0.view.borrow().tags().index_start()
+        self.0.applied_log.borrow().tags().index_start()
     }
 
     /// Statistics of the part of the log that is not trimmed.
     #[must_use]
     pub fn stats(&self) -> LogStats {
-        self.0.view.borrow().stats()
+        self.0.applied_log.borrow().stats()
     }
 
     /// Whether this incarnation of the engine was evicted.
@@ -419,7 +419,7 @@ impl Log {
     /// Calls `read` with an applied record, if the record is still in memory. Returns what `read` has
     /// returned.
     pub fn with_cached<R>(&self, seq: SeqNum, read: impl FnOnce(RecordRef<'_>) -> R) -> Option<R> {
-        self.0.view.borrow().record(seq).map(read)
+        self.0.applied_log.borrow().record(seq).map(read)
     }
 
     /// A record, from memory or from a storage node. Waits until it is applied.
@@ -497,7 +497,7 @@ impl Log {
         if broken!(TimeGoesBack) {
             return Ok(timestamp_ns);
         }
-        Ok(self.0.view.borrow().clock().time(since, seq, timestamp_ns))
+        Ok(self.0.applied_log.borrow().clock().time(since, seq, timestamp_ns))
     }
 
     /// The time of the sequencer's clock, in ns since 1970. It is behind by the time that the last answer to
@@ -518,7 +518,7 @@ impl Log {
     /// How many places the records in the log have in tags.
     #[must_use]
     pub fn places(&self) -> TagPlaces {
-        let taken = self.0.view.borrow().tags().place_count();
+        let taken = self.0.applied_log.borrow().tags().place_count();
         TagPlaces { taken, max: self.0.places_max.get() }
     }
 
@@ -527,26 +527,26 @@ impl Log {
     /// still know them.
     #[must_use]
     pub fn tag_len(&self, tag: Tag) -> u64 {
-        self.0.view.borrow().tags().len(tag)
+        self.0.applied_log.borrow().tags().len(tag)
     }
 
     /// The length of the tag, and the position of its last record that is known; 0 if there is none.
     #[must_use]
     pub fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {
-        self.0.view.borrow().tags().end(tag)
+        self.0.applied_log.borrow().tags().end(tag)
     }
 
     /// The record that has this place in the tag, if it is applied.
     #[must_use]
     pub fn at(&self, tag: Tag, place: u64) -> Option<SeqNum> {
-        self.0.view.borrow().tags().at(tag, place)
+        self.0.applied_log.borrow().tags().at(tag, place)
     }
 
     /// Whether [`Self::read_prev`] finds a record of the tag in the applied log.
     #[must_use]
     pub fn has_record(&self, tag: Tag) -> bool {
-        let view = self.0.view.borrow();
-        matches!(view.tags().read_prev(tag, view.applied()), Ok(Some(_)))
+        let applied_log = self.0.applied_log.borrow();
+        matches!(applied_log.tags().read_prev(tag, applied_log.applied()), Ok(Some(_)))
     }
 
     /// All applied records of the tag that are known, in ascending order. Some or all of them may be trimmed.
@@ -554,14 +554,14 @@ impl Log {
     /// left out.
     #[must_use]
     pub fn tag_positions(&self, tag: Tag) -> Vec<SeqNum> {
-        self.0.view.borrow().tags().seqs(tag).to_vec()
+        self.0.applied_log.borrow().tags().seqs(tag).to_vec()
     }
 
     /// The last `count` of [`Self::tag_positions`] that are at or before `max`.
     #[must_use]
     pub fn last_tag_positions(&self, tag: Tag, max: SeqNum, count: usize) -> Vec<SeqNum> {
-        let view = self.0.view.borrow();
-        let all = view.tags().seqs(tag);
+        let applied_log = self.0.applied_log.borrow();
+        let all = applied_log.tags().seqs(tag);
         let end = all.partition_point(|seq| *seq <= max);
         all[end.saturating_sub(count)..end].to_vec()
     }
@@ -572,7 +572,7 @@ impl Log {
     /// The client ends before that.
     pub async fn read_prev(&self, tag: Tag, max: SeqNum) -> Result<Option<SeqNum>, LogError> {
         loop {
-            let read = self.0.view.borrow().tags().read_prev(tag, max);
+            let read = self.0.applied_log.borrow().tags().read_prev(tag, max);
             if let Ok(seq) = read {
                 return Ok(seq);
             }
@@ -586,7 +586,7 @@ impl Log {
     /// The client ends before that.
     pub async fn read_next(&self, tag: Tag, min: SeqNum) -> Result<Option<SeqNum>, LogError> {
         loop {
-            let read = self.0.view.borrow().tags().read_next(tag, min);
+            let read = self.0.applied_log.borrow().tags().read_next(tag, min);
             if let Ok(seq) = read {
                 return Ok(seq);
             }
@@ -658,7 +658,7 @@ impl Log {
             }
 
             if is_trimmed {
-                self.0.view.borrow_mut().hide_up_to(seq);
+                self.0.applied_log.borrow_mut().hide_up_to(seq);
                 return Err(LogError::Trimmed);
             }
 

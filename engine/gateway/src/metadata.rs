@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use halfmoon_meta::{MetaStore, health, notes};
+use halfmoon_meta::{MetaStore, health, node_info};
 
 /// The store is asked at most this often, because each look writes to it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ impl Metadata {
             tokio::task::spawn_blocking(move || {
                 // The status names a store that does not answer anyway, because no other engine is found.
                 let mut problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
-                problems.extend(notes::problems_of_hosts(&*this.store).unwrap_or_default());
+                problems.extend(node_info::problems_of_hosts(&*this.store).unwrap_or_default());
                 this.last().problems = problems;
                 drop(looking);
             });

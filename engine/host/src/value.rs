@@ -18,7 +18,7 @@ use halfmoon_wire::crc32c;
 use halfmoon_wire::limits::INLINE_MAX_BYTES;
 use halfmoon_wire::limits::SHORT_MAX_BYTES;
 use halfmoon_wire::patch::{self, Layers, Patch};
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 
 use crate::Arena;
 use crate::metrics::Metrics;
@@ -75,7 +75,7 @@ pub struct Loan {
 impl Loan {
     fn is_long_and_ordered(&self) -> bool {
         let first = || copy_out(&*self.memory, self.buffer.offset.into(), 1)[0];
-        self.len_bytes() > SHORT_MAX_BYTES && !Question::may_be_unordered(first())
+        self.len_bytes() > SHORT_MAX_BYTES && !ArgumentHash::may_be_unordered(first())
     }
 }
 
@@ -188,10 +188,12 @@ impl Value {
     #[must_use]
     pub fn digest_for_replay(&self) -> u64 {
         let of_bytes = |bytes: &[u8]| match bytes.first() {
-            Some(first) if bytes.len() > SHORT_MAX_BYTES && !Question::may_be_unordered(*first) => {
+            Some(first)
+                if bytes.len() > SHORT_MAX_BYTES && !ArgumentHash::may_be_unordered(*first) =>
+            {
                 crc32c(bytes).into()
             }
-            Some(_) | None => Question::digest_of(bytes),
+            Some(_) | None => ArgumentHash::digest_of(bytes),
         };
         match self {
             Self::Bytes(bytes) => of_bytes(bytes),

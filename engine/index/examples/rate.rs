@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use halfmoon_index::{Limits, NewAppend, Submissions, View};
+use halfmoon_index::{AppliedLog, Limits, NewAppend, Submissions};
 use halfmoon_wire::{
     Epoch, EpochStart, Incarnation, Message, NewRecord, NodeId, Open, Origin, RecordKind, SeqNum,
     Tag, TagPlace,
@@ -18,8 +18,8 @@ const MEMBERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
 fn main() {
     let (engine, incarnation, epoch) = (NodeId(9), Incarnation(1), Epoch(1));
-    let mut view = View::new(Limits::default());
-    view.enter(EpochStart { epoch, first: SeqNum(1) }, SeqNum::ZERO, &MEMBERS).unwrap();
+    let mut applied_log = AppliedLog::new(Limits::default());
+    applied_log.enter(EpochStart { epoch, first: SeqNum(1) }, SeqNum::ZERO, &MEMBERS).unwrap();
     let mut submissions = Submissions::new(engine, incarnation);
     submissions.enter(epoch);
 
@@ -36,7 +36,7 @@ fn main() {
         payload: &Open { members: MEMBERS.to_vec() }.to_bytes(),
     };
     record.encode(&mut stream);
-    view.extend(epoch, SeqNum(1), &stream).unwrap();
+    applied_log.extend(epoch, SeqNum(1), &stream).unwrap();
     record.kind = RecordKind::Data;
 
     let payload = [7; 256];
@@ -52,9 +52,9 @@ fn main() {
         }
 
         // Two of three members have flushed the stream so far, so it is committed.
-        view.watermark(epoch, NodeId(1), record.seq);
-        view.watermark(epoch, NodeId(2), record.seq);
-        view.apply(usize::MAX, |record| submissions.applied(record)).unwrap();
+        applied_log.watermark(epoch, NodeId(1), record.seq);
+        applied_log.watermark(epoch, NodeId(2), record.seq);
+        applied_log.apply(usize::MAX, |record| submissions.applied(record)).unwrap();
         submissions.opened();
 
         // This is the sequencer's work, whose time does not count.
@@ -75,8 +75,8 @@ fn main() {
         }
         sequencer_ns += since.elapsed().as_nanos();
 
-        view.extend(epoch, first, &stream).unwrap();
-        view.trim_cache();
+        applied_log.extend(epoch, first, &stream).unwrap();
+        applied_log.trim_cache();
         while submissions.poll_answer().is_some() {
             answered += 1;
         }

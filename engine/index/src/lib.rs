@@ -2,8 +2,8 @@
 //! for the messages that have to be sent.
 //!
 //! - [`Commit`] finds out which position is committed, from the watermarks of storage nodes.
-//! - [`View`] gets the records of the log. It holds each one back until it is committed, and then *applies*
-//!   it: from then on, readers find the record.
+//! - [`AppliedLog`] gets the records of the log. It holds each one back until it is committed, and then
+//!   *applies* it: from then on, readers find the record.
 //! - [`TagIndex`] finds the applied records of a tag.
 //! - [`Clock`] tells functions a time that does not go back.
 //! - [`Submissions`] keeps the engine's own appends until they are answered, and sends them again in each new
@@ -11,14 +11,15 @@
 
 #![forbid(unsafe_code)]
 
+mod applied_log;
 mod clock;
 mod commit;
 mod stats;
 mod store;
 mod submit;
 mod tags;
-mod view;
 
+pub use applied_log::{AppliedLog, ApplyError, EnterError, Entered, Limits, Progress, StreamError};
 pub use clock::Clock;
 pub use commit::Commit;
 pub use stats::LogStats;
@@ -26,4 +27,3 @@ pub use submit::{
     Answer, IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX, NewAppend, Outcome, Submissions, SubmitError,
 };
 pub use tags::{NotYet, TagError, TagIndex};
-pub use view::{ApplyError, EnterError, Entered, Limits, Progress, StreamError, View};

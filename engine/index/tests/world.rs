@@ -59,7 +59,7 @@ struct World {
     /// The sequencers of all epochs.
     sequencers: Vec<Sequencer>,
     nodes: [Node; 3],
-    view: View,
+    applied_log: AppliedLog,
     submissions: Submissions,
     /// The index of the sequencer to which the engine's lane leads.
     lane: usize,
@@ -109,7 +109,7 @@ impl World {
         let mut world = Self {
             sequencers: Vec::new(),
             nodes: Default::default(),
-            view: View::new(Limits::default()),
+            applied_log: AppliedLog::new(Limits::default()),
             submissions: Submissions::new(ENGINE, INCARNATION),
             lane: 0,
             streamed: 0,
@@ -165,7 +165,7 @@ impl World {
 
     /// Submits an append. A conditional one conflicts with others that were submitted at the same time.
     fn submit(&mut self, conditional: bool) {
-        let length = self.view.tags().len(STEP);
+        let length = self.applied_log.tags().len(STEP);
         let conditions = [Condition::Length { tag: STEP, length }];
         let tags = [STEP];
         let count = usize::from(conditional);
@@ -235,14 +235,14 @@ impl World {
         match self.to_engine.remove(0) {
             ToEngine::Welcome { epoch, opening } => {
                 let start = EpochStart { epoch: Epoch(epoch), first: SeqNum(opening) };
-                let entered = self.view.enter(start, SeqNum::ZERO, &MEMBERS).unwrap();
+                let entered = self.applied_log.enter(start, SeqNum::ZERO, &MEMBERS).unwrap();
                 if entered == Entered::New {
                     self.submissions.enter(Epoch(epoch));
                 }
-                self.streamed = self.view.next_needed().prev().0 as usize;
+                self.streamed = self.applied_log.next_needed().prev().0 as usize;
             }
             ToEngine::Stream { epoch, record, seq } => {
-                self.view.extend(Epoch(epoch), SeqNum(seq), &record.bytes).unwrap();
+                self.applied_log.extend(Epoch(epoch), SeqNum(seq), &record.bytes).unwrap();
             }
             ToEngine::Refused { epoch, local, refusal } => {
                 self.submissions.refused(Epoch(epoch), LocalId(local), refusal, 0);
@@ -300,7 +300,7 @@ impl World {
         }
         let index = index % self.watermarks.len();
         let (epoch, node, end) = self.watermarks.remove(index);
-        self.view.watermark(Epoch(epoch), MEMBERS[node], SeqNum(end as u64));
+        self.applied_log.watermark(Epoch(epoch), MEMBERS[node], SeqNum(end as u64));
         self.turn();
     }
 
@@ -308,7 +308,7 @@ impl World {
     fn turn(&mut self) {
         let committed = &self.committed;
         let submissions = &mut self.submissions;
-        self.view
+        self.applied_log
             .apply(usize::MAX, |record| {
                 let at = record.seq().0 as usize - 1;
                 assert!(at < committed.len(), "{} is applied and not committed", record.seq());
@@ -320,11 +320,11 @@ impl World {
                 submissions.applied(record);
             })
             .unwrap();
-        if self.view.is_open() {
+        if self.applied_log.is_open() {
             self.submissions.opened();
         }
 
-        self.submissions.settle(self.view.applied(), self.view.safe_point());
+        self.submissions.settle(self.applied_log.applied(), self.applied_log.safe_point());
         while let Some(answer) = self.submissions.poll_answer() {
             self.check(answer);
             assert_eq!(self.answers.insert(answer.token, answer.outcome), None, "answered twice");
@@ -341,7 +341,7 @@ impl World {
         match answer.outcome {
             Outcome::At(seq) => assert_eq!(self.committed[seq.0 as usize - 1].local, answer.token),
             Outcome::Refused(Refusal::Conflict { winner, .. }) => {
-                assert!(winner <= self.view.applied(), "the winner cannot be read yet");
+                assert!(winner <= self.applied_log.applied(), "the winner cannot be read yet");
                 assert!(self.committed[winner.0 as usize - 1].step.is_some());
             }
             Outcome::Refused(other) => panic!("{other:?}"),

@@ -27,7 +27,7 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::Question;
+use crate::payload::ArgumentHash;
 use crate::payload::{Body, Launch, Lineage, Provenance};
 use crate::reread::{Look, Rereading, Stretch};
 use crate::reservations::Wanted;
@@ -117,8 +117,8 @@ pub struct Attempt<O: Ops> {
     /// at which the root began. It also keeps time from going backwards across a checkpoint.
     pub(crate) earliest_now_ns: u64,
 
-    /// The question of the present operation, and whether a recorded step has to answer it.
-    pub(crate) question: Option<(Question, bool)>,
+    /// The argument hash of the present operation, and whether a recorded step has to match it.
+    pub(crate) argument_hash: Option<(ArgumentHash, bool)>,
 
     // Reads.
     /// What is known of the cursor at which a root has begun.
@@ -193,7 +193,7 @@ impl<O: Ops> Attempt<O> {
             first_began: None,
             carried: Carried::default(),
             is_shielded: false,
-            question: None,
+            argument_hash: None,
             start: fresh::Start::Confirmed,
             reads: Reads::default(),
             stretch: Stretch::default(),
@@ -395,7 +395,7 @@ impl<O: Ops> Attempt<O> {
         own.map_or(0, |open| open.frame.len_bytes())
     }
 
-    /// The pending commits that the open transaction follows (J7).
+    /// The pending commits that the open transaction follows (PC7).
     #[must_use]
     pub fn predecessors(&self) -> Option<&Predecessors> {
         self.transaction.as_ref().or(self.reread_transaction())?.frame.predecessors()
@@ -667,7 +667,7 @@ impl<O: Ops> Attempt<O> {
         if let Some(Open { frame, .. }) = &mut self.transaction
             && frame.earliest_now_ns > time_ns
         {
-            (time_ns, frame.is_ahead_of_log) = (frame.earliest_now_ns, true); // J5
+            (time_ns, frame.is_ahead_of_log) = (frame.earliest_now_ns, true); // PC5
         }
         self.note_time(time_ns);
         Ok(time_ns)
@@ -724,9 +724,10 @@ impl<O: Ops> Attempt<O> {
         finish::finish(self, Status::Cancelled, nothing).await
     }
 
-    /// Sets the question of the steps that follow. If `is_compared`, a recorded step has to answer it (S4).
-    pub fn set_question(&mut self, question: Option<Question>, is_compared: bool) {
-        self.question = question.map(|question| (question, is_compared));
+    /// Sets the argument hash of the steps that follow. If `is_compared`, a recorded step has to match it
+    /// (S4).
+    pub fn set_argument_hash(&mut self, argument_hash: Option<ArgumentHash>, is_compared: bool) {
+        self.argument_hash = argument_hash.map(|argument_hash| (argument_hash, is_compared));
     }
 
     /// The position of the log that the function sees now. A transaction may see later commits, too. Its

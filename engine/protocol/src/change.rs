@@ -24,7 +24,8 @@ pub(crate) async fn append<O: Ops>(
 ) -> ProtocolResult<Option<SeqNum>, O> {
     let mut tags = Vec::new();
     add_tags_of(&body, &mut tags);
-    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
+    let entry =
+        Entry { instance: InstanceId(0), run: RunId(0), init: None, argument_hash: None, body };
 
     match ops.append(Append::of(&entry, tags, conditions, horizon)).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(seq) => Ok(Some(seq)),

@@ -322,7 +322,7 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Corrects the position of the reads that the function has made after `cursor_moves` (J4).
+    /// Corrects the position of the reads that the function has made after `cursor_moves` (PC4).
     pub(crate) fn move_reads_after(&mut self, cursor_moves: u32, to: SeqNum) {
         self.answers.reads.move_after(cursor_moves, to);
     }
@@ -511,7 +511,7 @@ impl<O: Ops> Attempt<O> {
 
         let woken = self.first_began.map(|declared_at| Woken { declared_at, writes: Vec::new() });
         let body = Body::Checkpoint { began: self.began, resume_seq, history: kept, woken };
-        let entry = Entry { instance: root, run, init: Some(init), question: None, body };
+        let entry = Entry { instance: root, run, init: Some(init), argument_hash: None, body };
         let tags = vec![tag::step(root), tag::init(run), tag::intent()];
         let conditions = vec![
             Condition::Length { tag: tag::step(root), length: self.log.next },
@@ -636,7 +636,7 @@ impl<O: Ops> Attempt<O> {
             | Body::Rival => {}
         }
 
-        Ok(Some(Entry { question: entry.question, ..self.entry(body) }))
+        Ok(Some(Entry { argument_hash: entry.argument_hash, ..self.entry(body) }))
     }
 }
 

@@ -91,7 +91,7 @@ pub enum Fault {
          work, `resume --accept-inputs` lets the earlier one count for it. After a change of the version, \
          `resume --version recorded` goes on with the one that the call began with"
     )]
-    OtherQuestion {
+    OtherArguments {
         /// The place among the instance's steps.
         place: u64,
         /// The kind of the step.

@@ -333,7 +333,7 @@ impl<O: Ops> Attempt<O> {
         };
         let mut entry =
             self.entry(Body::Finish { status: ended.status, result, point, writes, trail });
-        entry.question = self.question.map(|asked| asked.0);
+        entry.argument_hash = self.argument_hash.map(|asked| asked.0);
         if repeats_init {
             entry.init = Some(Box::pin(self.init_for_run(identity.run, identity.horizon)).await?);
         }

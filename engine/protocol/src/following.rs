@@ -2,21 +2,21 @@
 //! sent it until that has applied it. The next body on the engine *follows*: it reads what pending commits
 //! write.
 //!
-//! - J1. An engine lists the pending commits that have had a reservation, but only for as long as it would
+//! - PC1. An engine lists the pending commits that have had a reservation, but only for as long as it would
 //!   accept them itself, after the applied log and the earlier ones in the list. Otherwise, a body would see
 //!   half a transfer, or one transaction twice.
-//! - J2. A run takes its cursor and a copy of the list at one moment. A first run never follows, because it
+//! - PC2. A run takes its cursor and a copy of the list at one moment. A first run never follows, because it
 //!   may leave no record (T2).
-//! - J3. If a run has read a pending write, its commit has the condition that this very append is the last
+//! - PC3. If a run has read a pending write, its commit has the condition that this very append is the last
 //!   record of the object. A run that has followed has conditions even if it writes nothing.
-//! - J4. The record says that its run has followed. Replays and checkpoints then read just before the record.
-//!   No other attempt takes the record for that of its own run, even if the cursors are equal.
-//! - J5. A run that follows is told no earlier time than the calls of the pending commits may have been. The
+//! - PC4. The record says that its run has followed. Replays and checkpoints then read just before the
+//!   record. No other attempt takes the record for that of its own run, even if the cursors are equal.
+//! - PC5. A run that follows is told no earlier time than the calls of the pending commits may have been. The
 //!   record has that time.
-//! - J6. One cursor no longer means one content. So the ids of stored values have a nonce (P7).
-//! - J7. Nothing leaves a run that follows before its record is committed. If its function fails, the driver
+//! - PC6. One cursor no longer means one content. So the ids of stored values have a nonce (P7).
+//! - PC7. Nothing leaves a run that follows before its record is committed. If its function fails, the driver
 //!   waits for what the run has followed. The failure does not count unless all of that is in the log.
-//! - J8. A reservation ends when its commit is listed. An object with a pending write counts as contended,
+//! - PC8. A reservation ends when its commit is listed. An object with a pending write counts as contended,
 //!   and as changed.
 
 use std::cell::{Cell, RefCell};
@@ -85,7 +85,7 @@ struct Listed {
     followed: Vec<Rc<PendingCommit>>,
 }
 
-/// The pending commits of one engine, in the order in which they were sent (J1).
+/// The pending commits of one engine, in the order in which they were sent (PC1).
 #[derive(Default, Debug)]
 pub struct PendingCommits {
     list: VecDeque<(Rc<PendingCommit>, Listed)>,
@@ -94,7 +94,7 @@ pub struct PendingCommits {
     bytes: usize,
 }
 
-/// The commits that a run follows (J2).
+/// The commits that a run follows (PC2).
 #[derive(Clone, Debug)]
 pub struct Predecessors(Rc<[Rc<PendingCommit>]>);
 
@@ -133,7 +133,7 @@ impl Version {
         }
     }
 
-    /// The condition that this is still the last write of the object with this tag (J3).
+    /// The condition that this is still the last write of the object with this tag (PC3).
     pub(crate) fn condition(&self, ops: &impl Ops, tag: Tag) -> Condition {
         match (self, self.position()) {
             (Self::Pending(_), None) if broken!(FollowsByLength) => {
@@ -158,7 +158,7 @@ impl PendingCommits {
         self.list.iter().rev().map(|(commit, _)| commit).filter(move |commit| commit.writes(tag))
     }
 
-    /// Whether an object has a pending write (J8).
+    /// Whether an object has a pending write (PC8).
     pub(crate) fn is_written(&self, tag: Tag) -> bool {
         self.writers(tag).next().is_some()
     }
@@ -173,7 +173,7 @@ impl PendingCommits {
         reads.iter().all(is_last) || broken!(JoinsUnjudged)
     }
 
-    /// Whether a commit may be listed (J1).
+    /// Whether a commit may be listed (PC1).
     pub(crate) fn accepts(&self, ops: &impl Ops, Premises { step, reads }: &Premises) -> bool {
         let has_room =
             self.list.len() < COMMITS_MAX && self.objects < OBJECTS_MAX && self.bytes < BYTES_MAX;
@@ -301,7 +301,7 @@ impl Predecessors {
         })
     }
 
-    /// The latest time that one of their calls may have been told, apart from those of the log (J5).
+    /// The latest time that one of their calls may have been told, apart from those of the log (PC5).
     pub(crate) fn now_ns(&self) -> u64 {
         self.0.iter().map(|commit| commit.now_ns).max().unwrap_or(0)
     }
@@ -312,7 +312,7 @@ impl Predecessors {
         self.0.iter().all(|commit| commit.fate.get() != Fate::Pending)
     }
 
-    /// Waits until none of them is pending any more. Returns whether all of them are in the log (J7).
+    /// Waits until none of them is pending any more. Returns whether all of them are in the log (PC7).
     pub async fn settled(&self) -> bool {
         for commit in self.0.iter().rev() {
             std::future::poll_fn(|context| {

@@ -334,7 +334,7 @@ impl<O: Ops> Attempt<O> {
                 .await
                 .map_err(Stop::Ops)?;
             reservation.begin_run();
-            self.question = None;
+            self.argument_hash = None;
             let logged = self.append_step(Body::Reread { cursor_moves }, &[]).await?;
             if !matches!(logged, Logged::Step(_)) {
                 return Ok(logged);

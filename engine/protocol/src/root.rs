@@ -380,7 +380,7 @@ pub async fn cancel<O: Ops>(
         Cancel::AtOnce | Cancel::IfIdle => (tag::cancel(root), Body::Cancel),
         Cancel::AtWait => (tag::inbox(root), Body::Ask),
     };
-    let entry = Entry { instance: root, run: RunId(0), init: None, question: None, body };
+    let entry = Entry { instance: root, run: RunId(0), init: None, argument_hash: None, body };
     let awake_at = if broken!(LetterToSleeper) { SeqNum::MAX } else { awake_at };
 
     for tries in 0..=CANCEL_TRIES_MAX {
@@ -441,7 +441,7 @@ pub async fn choose_version<O: Ops>(
         instance: root,
         run: RunId(0),
         init: None,
-        question: None,
+        argument_hash: None,
         body: Body::Resume { current, starts },
     };
     let append = Append::of(&entry, vec![tag::resume(root)], Vec::new(), SeqNum::MAX);

@@ -6,8 +6,8 @@
 //!   winner's record as the outcome of its own step. Adoption comes before any other reason to refuse the
 //!   step: the loser adopts the record even if its root was cancelled.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
-//! - S4. A step with a [question](crate::payload::Question) is not replayed for another one. This rule only
-//!   stops attempts.
+//! - S4. A step with an [argument hash](crate::payload::ArgumentHash) is not replayed for another one. This
+//!   rule only stops attempts.
 //!
 //! The protocols leave replay and adoption to this file.
 
@@ -101,10 +101,10 @@ impl<O: Ops> Attempt<O> {
         if entry.body.reread().is_some() && self.log.has_met_rival() && !broken!(RereadAdopted) {
             return Err(self.after_rivals_reread());
         }
-        if let (Some(recorded), Some((now, true))) = (entry.question, self.question)
+        if let (Some(recorded), Some((now, true))) = (entry.argument_hash, self.argument_hash)
             && !recorded.answers(now)
         {
-            return Err(Fault::OtherQuestion {
+            return Err(Fault::OtherArguments {
                 place: self.log.next,
                 what: entry.body.description(),
             }
@@ -231,7 +231,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut tags = Vec::with_capacity(4 + body.listed_writes().len());
         tags.push(tag::step(identity.instance));
-        let mut entry = Entry { question: self.question.map(|asked| asked.0), ..self.entry(body) };
+        let mut entry = Entry { argument_hash: self.argument_hash.unzip().0, ..self.entry(body) };
         if carries_init {
             let init = entry.init.insert(self.first_init().await?);
             tags.extend([tag::init(self.identity.run), tag::intent()]);
@@ -316,7 +316,7 @@ impl<O: Ops> Attempt<O> {
             instance: self.identity.instance,
             run: self.identity.run,
             init: None,
-            question: None,
+            argument_hash: None,
             body,
         }
     }

@@ -370,5 +370,5 @@ async fn wake_record<O: Ops>(
         history: store(ops, INPUT_INLINE_MAX_BYTES, &own, id, &history).await?,
         woken: Some(Woken { declared_at: image.declared_at, writes }),
     };
-    Ok(Entry { instance: root, run, init: Some(init), question: None, body })
+    Ok(Entry { instance: root, run, init: Some(init), argument_hash: None, body })
 }

@@ -264,7 +264,8 @@ async fn import<O: Ops>(
     assert_rule!(checks_table, "X6, X9: an import is refused once its table has changed");
 
     let body = Body::Import { object: object.clone(), value };
-    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
+    let entry =
+        Entry { instance: InstanceId(0), run: RunId(0), init: None, argument_hash: None, body };
     let nothing_after = |tag: &Tag| Condition::NothingAfter { tag: *tag, after: upto };
     let conditions = unchanged.iter().map(nothing_after).collect();
     let append = Append::of(&entry, vec![object.tag()], conditions, upto);

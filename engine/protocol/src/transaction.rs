@@ -263,7 +263,7 @@ fn note_uses<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, writes: Writ
     }
 }
 
-/// The frame of a run that no record decides on (J2).
+/// The frame of a run that no record decides on (PC2).
 fn new_frame<O: Ops>(ops: &O, run: Run) -> Frame<O::Value> {
     if run.is_first && !broken!(FirstRunFollows) {
         return Frame::new(run.cursor, Sight::Log, 0);

@@ -15,8 +15,8 @@ use rustix::process::{Gid, Resource, Rlimit, Uid};
 use rustix::thread::UnshareFlags;
 
 use crate::calls;
+use crate::root::{Access, OLD_ROOT, SandboxRoot, Step};
 use crate::target::Identity;
-use crate::view::{Access, FileSystemView, OLD_ROOT, Step};
 
 /// Where the new root directory is mounted at first.
 const NEW_ROOT: &CStr = c"/tmp";
@@ -27,15 +27,15 @@ const OLD_ROOT_IN_NEW: &CStr = c"/tmp/.host";
 pub(crate) struct Restrictions {
     pub(crate) limits: Vec<(Resource, u64)>,
     /// The root directory that the process gets.
-    pub(crate) view: Option<FileSystemView>,
+    pub(crate) root: Option<SandboxRoot>,
     /// The user that the process becomes. Only root can change its user.
     pub(crate) user: Option<u32>,
     /// Whether the process starts as root. If it does not become another user, it drops its capabilities.
     pub(crate) starts_as_root: bool,
     /// The Landlock domain that the process enters.
     pub(crate) domain: Option<OwnedFd>,
-    /// Whether the process adds a rule to its domain that allows moves everywhere in its view. Only the
-    /// process can name the root directory of its view.
+    /// Whether the process adds a rule to its domain that allows moves everywhere in its root directory. Only
+    /// the process can name that directory.
     pub(crate) allows_moves: bool,
     /// The seccomp filter.
     pub(crate) filter: Option<Arc<[sock_filter]>>,
@@ -81,8 +81,8 @@ impl Restrictions {
             rustix::process::setrlimit(*resource, limit).ok();
         }
 
-        if let Some(view) = &self.view {
-            view.enter()?;
+        if let Some(root) = &self.root {
+            root.enter()?;
         }
 
         if let Some(user) = self.user {
@@ -120,8 +120,8 @@ fn become_user(user: u32) -> Result<(), Errno> {
     rustix::thread::set_thread_res_uid(uid, uid, uid)
 }
 
-impl FileSystemView {
-    /// Gives this process a mount namespace of its own, with the files of this view and no others.
+impl SandboxRoot {
+    /// Gives this process a mount namespace of its own, with the files of this root directory and no others.
     fn enter(&self) -> Result<(), Failure> {
         let mut namespaces = UnshareFlags::NEWNS | UnshareFlags::NEWIPC;
         namespaces.set(UnshareFlags::NEWUSER, self.id_maps.is_some());

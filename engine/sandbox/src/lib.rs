@@ -7,10 +7,10 @@
 //! ```
 //! - `setup.rs` makes a sandbox of the parts that the host allows. `report.rs` says what it protects.
 //! - `start.rs` starts a process. For each one, `snapshot.rs` finds out what the paths of the settings mean.
-//! - `view.rs` plans the *view*, the root directory that a function sees. The view has the function's
+//! - `root.rs` plans the root directory that a function sees. It has the function's
 //!   program, the host's programs and libraries, and an empty `/tmp`.
 //! - `rules.rs` keeps functions away from other processes with Landlock, a security module of Linux. If the
-//!   host does not allow a view, Landlock also keeps them away from files.
+//!   host does not allow such a root directory, Landlock also keeps them away from files.
 //! - `filter.rs` refuses system calls that no function needs.
 //! - `enter.rs` has the steps of the child. `calls.rs` has all unsafe code.
 //!
@@ -23,6 +23,7 @@ mod filter;
 mod paths;
 mod program;
 mod report;
+mod root;
 mod rules;
 mod setup;
 mod snapshot;
@@ -31,7 +32,6 @@ mod target;
 mod temporary;
 #[cfg(test)]
 mod tests;
-mod view;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,10 +43,10 @@ use std::sync::{Arc, Mutex};
 use libc::sock_filter;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitOptions};
 
+use crate::root::RootOptions;
 use crate::rules::Abilities;
 use crate::snapshot::NamedPaths;
 use crate::temporary::TemporaryDirectory;
-use crate::view::ViewOptions;
 
 pub use crate::snapshot::Snapshot;
 pub use crate::start::Script;
@@ -122,7 +122,7 @@ pub struct Sandbox {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Part {
     /// Functions have a root directory of their own.
-    View,
+    OwnRoot,
     /// The functions' root directory has a `/proc` with their own processes only.
     OwnProcesses,
     /// Functions run as another user than the engine.
@@ -135,7 +135,7 @@ enum Part {
 /// How files outside the sandbox are protected.
 enum FileProtection {
     /// Functions have a root directory without these files.
-    ByView(ViewOptions),
+    ByRoot(RootOptions),
     /// Landlock refuses access to these files.
     ByRules,
     /// Functions can use all files of the user that runs them.

@@ -16,9 +16,9 @@ impl Sandbox {
         }
 
         let (is_active, mut how) = match &self.files {
-            FileProtection::ByView(_) => (true, "functions see only their own".to_owned()),
+            FileProtection::ByRoot(_) => (true, "functions see only their own".to_owned()),
             FileProtection::ByRules => {
-                let why = self.why_missing(&[Part::View]);
+                let why = self.why_missing(&[Part::OwnRoot]);
                 (
                     true,
                     format!(
@@ -27,7 +27,7 @@ impl Sandbox {
                 )
             }
             FileProtection::None => {
-                let why = self.why_missing(&[Part::View, Part::Landlock]);
+                let why = self.why_missing(&[Part::OwnRoot, Part::Landlock]);
                 (false, format!("functions can read those of the engine's user ({why})"))
             }
         };
@@ -66,7 +66,7 @@ impl Sandbox {
     /// Whether functions are kept from the Unix sockets of the host.
     fn sockets(&self) -> Protection {
         let closes_files = match self.files {
-            FileProtection::ByView(_) => true,
+            FileProtection::ByRoot(_) => true,
             FileProtection::ByRules => self.landlock.refuses_socket_files,
             FileProtection::None => false,
         };

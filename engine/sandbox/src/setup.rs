@@ -11,9 +11,9 @@ use rustix::thread::CapabilitySet;
 
 use crate::enter::Stage;
 use crate::filter::{self, Extras};
+use crate::root::{RootOptions, Step};
 use crate::rules::{self, Abilities};
 use crate::snapshot::NamedPaths;
-use crate::view::{Step, ViewOptions};
 use crate::{FileProtection, Mode, Options, Part, Sandbox, SandboxError};
 
 /// If root runs an engine, the engine's functions run as this user: `nobody`.
@@ -48,7 +48,7 @@ impl Sandbox {
         };
 
         if options.mode == Mode::Required && !sandbox.restricts_files() {
-            let why = sandbox.why_missing(&[Part::View, Part::Landlock]);
+            let why = sandbox.why_missing(&[Part::OwnRoot, Part::Landlock]);
             return Err(SandboxError::Unprotected(why));
         }
         Ok(sandbox)
@@ -68,10 +68,10 @@ impl Sandbox {
         let has = |part: Part| !is_off && !missing.contains_key(&part);
         let is_root = rustix::process::geteuid().is_root();
         let user = (is_root && has(Part::User)).then_some(NOBODY);
-        let files = if has(Part::View) {
+        let files = if has(Part::OwnRoot) {
             let own_ids =
                 (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-            FileProtection::ByView(ViewOptions {
+            FileProtection::ByRoot(RootOptions {
                 temporary_mib: options.temporary_mib,
                 has_own_processes: is_root && has(Part::OwnProcesses),
                 new_user: user,
@@ -107,10 +107,10 @@ impl Sandbox {
             return;
         }
 
-        // Without a view, functions that run as the engine's user can name its files. Landlock does not stop
-        // calls such as `chmod` on them, so the filter has to.
+        // Without a root directory of their own, functions that run as the engine's user can name its files.
+        // Landlock does not stop calls such as `chmod` on them, so the filter has to.
         let changes_by_path =
-            !matches!(self.files, FileProtection::ByView(_)) && self.user.is_none();
+            !matches!(self.files, FileProtection::ByRoot(_)) && self.user.is_none();
         // A filter cannot see the path of a socket, so it refuses all or none.
         let opens_sockets =
             !options.write.is_empty() || options.read.iter().any(|path| is_for_sockets(path));
@@ -130,7 +130,7 @@ impl Sandbox {
             Stage::Domain => Part::Landlock,
             Stage::Filter | Stage::Program => Part::Filter,
             Stage::Step(_) if refusal.step == Some(Step::OwnProcesses) => Part::OwnProcesses,
-            Stage::Namespaces | Stage::Root | Stage::Step(_) => Part::View,
+            Stage::Namespaces | Stage::Root | Stage::Step(_) => Part::OwnRoot,
         };
         Ok(Some((part, refusal.to_string())))
     }

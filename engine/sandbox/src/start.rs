@@ -12,8 +12,8 @@ use rustix::process::Resource;
 
 use crate::enter::{Failure, Restrictions, Stage};
 use crate::program::{OutputPipes, Program};
+use crate::root::{self, Step};
 use crate::temporary::TemporaryDirectory;
-use crate::view::{self, Step};
 use crate::{FileProtection, Part, Process, Sandbox, Snapshot, calls, paths, rules, wait};
 
 /// The limit for core dumps, with which Linux makes none. It ignores a limit of 0 if it pipes cores to a
@@ -25,14 +25,15 @@ const OPEN_FILES_MAX: u64 = 16 * 1024;
 /// The most processes and threads of all functions of an engine together. This limit applies only if root
 /// runs the engine.
 const PROCESSES_MAX: u64 = 32_768;
-/// The most steps of views that may fail in one start. A step fails if its file changes in the millisecond
-/// after the snapshot, or cannot be mounted.
+/// The most steps of root directories that may fail in one start. A step fails if its file changes in the
+/// millisecond after the snapshot, or cannot be mounted.
 const FAILED_STEPS_MAX: usize = 64;
 
 /// Why a process could not enter the sandbox.
 pub(crate) struct Refusal {
     pub(crate) failure: Failure,
-    /// The step of the view that has failed. `None` for another stage, or a step that mounts the program.
+    /// The step of the root directory that has failed. `None` for another stage, or a step that mounts the
+    /// program.
     pub(crate) step: Option<Step>,
 }
 
@@ -64,7 +65,7 @@ impl Sandbox {
         let programs = paths::PROGRAMS.iter().map(PathBuf::from);
         match self.files {
             FileProtection::None => Snapshot::default(),
-            FileProtection::ByView(_) => named.snapshot(paths::lookup_paths()),
+            FileProtection::ByRoot(_) => named.snapshot(paths::lookup_paths()),
             FileProtection::ByRules => {
                 let host = programs.chain(paths::lookup_paths()).chain(["/proc".into()]);
                 let mut snapshot = named.snapshot(host);
@@ -108,10 +109,11 @@ impl Sandbox {
         self.start_with(script.directory, script.interpreter, &arguments, environment, inherited)
     }
 
-    /// The path by which a function reaches its program. Without a view, the user that it becomes may have no
-    /// access to the directories above. But it can use a file that is open, which is returned, too.
+    /// The path by which a function reaches its program. Without a root directory of its own, the user that
+    /// it becomes may have no access to the directories above. But it can use a file that is open, which is
+    /// returned, too.
     fn reachable(&self, program: &Path) -> io::Result<(PathBuf, Option<OwnedFd>)> {
-        if matches!(self.files, FileProtection::ByView(_)) || self.user.is_none() {
+        if matches!(self.files, FileProtection::ByRoot(_)) || self.user.is_none() {
             return Ok((program.to_owned(), None));
         }
         let file = File::open(program)?;
@@ -135,8 +137,8 @@ impl Sandbox {
 
         let restrict = |snapshot: &Snapshot| {
             let mut restrictions = self.restrictions(snapshot)?;
-            restrictions.view =
-                restrictions.view.map(|view| view.with_program(program)).transpose()?;
+            restrictions.root =
+                restrictions.root.map(|root| root.with_program(program)).transpose()?;
             if let Some(temporary) = &temporary {
                 restrictions.domain = rules::make_domain_for(snapshot, program, temporary.path())?;
             }
@@ -160,8 +162,8 @@ impl Sandbox {
         }
     }
 
-    /// Starts a process with the restrictions that `restrict` makes of a snapshot. If a step of the view
-    /// fails, its file may just have changed. So this tries again, until the same step fails twice.
+    /// Starts a process with the restrictions that `restrict` makes of a snapshot. If a step of the root
+    /// directory fails, its file may just have changed. So this tries again, until the same step fails twice.
     fn start_child(
         &self,
         program: Option<&Program>,
@@ -178,7 +180,7 @@ impl Sandbox {
             };
             wait(pid)?;
 
-            let step = restrictions.view.and_then(|view| view.step(failure.stage).cloned());
+            let step = restrictions.root.and_then(|root| root.step(failure.stage).cloned());
             let refusal = Refusal { failure, step: step.clone() };
             let Some(step) = step.filter(|_| failed_steps.len() < FAILED_STEPS_MAX) else {
                 return Ok(Err(refusal));
@@ -202,8 +204,8 @@ impl Sandbox {
             limits.push((Resource::Nproc, PROCESSES_MAX));
         }
 
-        let view = match &self.files {
-            FileProtection::ByView(options) => Some(view::make_view(options, snapshot)?),
+        let root = match &self.files {
+            FileProtection::ByRoot(options) => Some(root::make_root(options, snapshot)?),
             FileProtection::ByRules | FileProtection::None => None,
         };
         Ok(Restrictions {
@@ -211,8 +213,8 @@ impl Sandbox {
             user: self.user,
             starts_as_root: !self.is_off && rustix::process::geteuid().is_root(),
             domain: if self.has(Part::Landlock) { rules::make_domain()? } else { None },
-            allows_moves: view.is_some() && self.landlock.allows_moves,
-            view,
+            allows_moves: root.is_some() && self.landlock.allows_moves,
+            root,
             filter: self.filter.clone(),
         })
     }

@@ -212,7 +212,7 @@ fn a_program_finds_nothing_that_is_not_its_own() {
     let resources = EngineResources::new();
     let sandbox = Sandbox::new(&resources.options()).unwrap();
     let test = "a_program_finds_nothing_that_is_not_its_own";
-    if is_skipped(test, &sandbox, &[Part::View, Part::Landlock]) {
+    if is_skipped(test, &sandbox, &[Part::OwnRoot, Part::Landlock]) {
         return;
     }
 
@@ -252,7 +252,7 @@ fn a_program_finds_nothing_that_is_not_its_own() {
 #[test]
 fn landlock_closes_files_where_the_host_allows_no_other_root_directory() {
     let resources = EngineResources::new();
-    for missing in [&[Part::View][..], &[Part::View, Part::User]] {
+    for missing in [&[Part::OwnRoot][..], &[Part::OwnRoot, Part::User]] {
         let sandbox = sandbox_without(missing, &resources.options());
         let test = "landlock_closes_files_where_the_host_allows_no_other_root_directory";
         if is_skipped(test, &sandbox, &[Part::Landlock]) {
@@ -280,7 +280,7 @@ fn the_filter_closes_the_sockets_that_an_older_landlock_cannot_or_the_report_nam
     let resources = EngineResources::new();
     for (write, is_filtered) in [(vec![], true), (vec!["/srv/sockets".into()], false)] {
         let options = Options { write, ..resources.options() };
-        let mut sandbox = sandbox_without(&[Part::View, Part::User], &options);
+        let mut sandbox = sandbox_without(&[Part::OwnRoot, Part::User], &options);
         let test = "the_filter_closes_the_sockets_that_an_older_landlock_cannot";
         if is_skipped(test, &sandbox, &[Part::Landlock]) {
             return;
@@ -310,11 +310,11 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     };
 
     assert_succeed_without(
-        &[Part::View, Part::Landlock, Part::User, Part::Filter],
+        &[Part::OwnRoot, Part::Landlock, Part::User, Part::Filter],
         &["read a key", "look for a key", "list the engine's directory", "chmod a key"],
     );
     assert_succeed_without(
-        &[Part::View, Part::Landlock, Part::User],
+        &[Part::OwnRoot, Part::Landlock, Part::User],
         &["connect to a socket file", "connect to an abstract socket", "signal the engine"],
     );
     if rustix::process::geteuid().is_root() {
@@ -322,7 +322,7 @@ fn each_attempt_succeeds_without_the_part_that_refuses_it() {
     } else {
         // If root runs the test, this attempt is skipped, because it would fail even without these parts. The
         // program has no capabilities, so it may not read the environment of a process that has some.
-        let missing = [Part::View, Part::Landlock];
+        let missing = [Part::OwnRoot, Part::Landlock];
         assert_succeed_without(&missing, &["read the engine's environment"]);
     }
 
@@ -362,8 +362,8 @@ fn functions_can_use_the_paths_that_are_opened_for_them_but_no_hidden_ones() {
     let read_in = |directory: &Path| format!("cat {}/file", directory.display());
     let write_in = |directory: &Path| format!("echo x >{}/new", directory.display());
 
-    // Without the view, Landlock protects files.
-    for missing in [&[][..], &[Part::View, Part::User]] {
+    // Without the root directory, Landlock protects files.
+    for missing in [&[][..], &[Part::OwnRoot, Part::User]] {
         let hidden_paths = vec![hidden.join("file"), hidden.clone()];
         let mut options = Options { hidden: hidden_paths, ..resources.options() };
         assert!(!succeeds(&read_in(&open), &options, missing), "{missing:?}");
@@ -396,7 +396,7 @@ fn a_script_reads_its_own_directory_and_nothing_beside_it() {
 
     let (interpreter, entry) = (Path::new("/bin/sh"), Path::new("main"));
     let script = Script { interpreter, options: &["-u"], directory, entry };
-    for (without, needed) in [(&[][..], Part::View), (&[Part::View], Part::Landlock)] {
+    for (without, needed) in [(&[][..], Part::OwnRoot), (&[Part::OwnRoot], Part::Landlock)] {
         let sandbox = sandbox_without(without, &resources.options());
         if is_skipped("a_script_reads_its_own_directory", &sandbox, &[needed]) {
             continue;
@@ -412,7 +412,7 @@ fn a_script_reads_its_own_directory_and_nothing_beside_it() {
 fn an_engine_does_not_start_if_the_required_sandbox_is_unavailable() {
     let resources = EngineResources::new();
     let options = Options { mode: Mode::Required, ..resources.options() };
-    let missing = [Part::View, Part::Landlock].map(|part| (part, "not here".to_owned()));
+    let missing = [Part::OwnRoot, Part::Landlock].map(|part| (part, "not here".to_owned()));
     let error = Sandbox::fit_to_host(&options, missing.into()).unwrap_err().to_string();
     assert!(error.contains("not here") && error.contains("`auto`"), "{error}");
     assert!(Sandbox::new(&Options { mode: Mode::Off, ..options }).is_ok());

@@ -16,7 +16,6 @@
 #![forbid(unsafe_code)]
 
 pub mod binaries;
-pub mod blame;
 pub mod bundles;
 pub mod descendants;
 pub mod libraries;
@@ -25,6 +24,7 @@ pub mod manifest_reader;
 mod masks;
 mod own_time;
 pub mod pool;
+pub mod probes;
 mod process_stat;
 pub mod spawner;
 pub mod workers;

@@ -50,10 +50,10 @@ use halfmoon_wire::FunctionName;
 use litemap::LiteMap;
 use tokio::sync::oneshot;
 
-use crate::blame::Blame;
 use crate::lines::{Author, Lines};
 use crate::masks::Masks;
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
+use crate::probes::StartProbes;
 use crate::spawner::{Event, Spawner};
 use ahead::Ahead;
 use departure::AbandonedInvocation;
@@ -134,7 +134,7 @@ pub struct Workers {
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
     ahead: RefCell<Vec<Ahead>>,
     deaths: RefCell<deaths::Deaths>,
-    blame: RefCell<Blame>,
+    probes: RefCell<StartProbes>,
     others: RefCell<Others>,
     memory: RefCell<HostMemory>,
     disk_checks: RefCell<DiskChecks>,
@@ -191,7 +191,7 @@ impl Workers {
             slow_starts: RefCell::default(),
             ahead: RefCell::default(),
             deaths: RefCell::default(),
-            blame: RefCell::default(),
+            probes: RefCell::default(),
             others: RefCell::default(),
             memory: RefCell::default(),
             disk_checks: RefCell::default(),
@@ -307,7 +307,7 @@ impl Workers {
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => {
                     let (version, outdated) = (process.version, process.outdated_sdk.take());
-                    self.blame.borrow_mut().note_start(version, outdated.is_none());
+                    self.probes.borrow_mut().note_start(version, outdated.is_none());
                     let outdated = outdated.map(|sdk| Finding::Outdated(version, sdk));
                     findings.push((*id, outdated.unwrap_or(Finding::Greeted)));
                 }

@@ -22,7 +22,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use self::crashes::Trial;
@@ -670,7 +670,7 @@ impl FakeEngine {
             return self.execute(attempt, operation);
         }
 
-        let key = attempt.next_key.as_deref().map(Question::digest_of);
+        let key = attempt.next_key.as_deref().map(ArgumentHash::digest_of);
         let asked = Asked::of(&operation, attempt.next_subject.take().or(key).unwrap_or(0));
         if let Some((index, entry)) = attempt.journal.begun_effect()
             && !matches!(operation, OwnedOperation::Join { .. })

@@ -39,7 +39,7 @@ pub(crate) struct DatabaseFiles {
     /// The log is folded into `current` up to here.
     folded: SeqNum,
     /// The snapshot that is kept for a backup.
-    view: Option<Contents>,
+    snapshot: Option<Contents>,
     /// The bookmark that survives a crash for sure.
     persisted_bookmark: Vec<u8>,
     /// The values that do not read back.
@@ -95,7 +95,7 @@ enum Write {
     Persist {
         upto: u64,
     },
-    KeepView,
+    KeepSnapshot,
     Mend(Pair),
 }
 
@@ -111,7 +111,7 @@ enum Wanted {
     Values { keys: Arc<[Key]> },
     Binary { hash: [u8; 32], offset: u64 },
     Page { after: Arc<[u8]> },
-    PageOfView { after: Arc<[u8]> },
+    PageOfSnapshot { after: Arc<[u8]> },
     Selection(Selection),
 }
 
@@ -124,7 +124,7 @@ impl DatabaseFiles {
     /// Ends the node's process.
     pub(super) fn crash(&mut self, random: &mut Random) {
         self.current = self.persisted.clone();
-        self.view = None;
+        self.snapshot = None;
         self.found.clear();
         self.folded = self.synced.folded;
         let (partition, mut index) = (self.partition, 0);
@@ -214,9 +214,9 @@ impl DatabaseFiles {
                 self.mend(&offered);
                 KeyValueEvent::MendEnded
             }
-            Write::KeepView => {
-                self.view = Some(self.current.clone());
-                KeyValueEvent::ViewKept { folded: self.folded }
+            Write::KeepSnapshot => {
+                self.snapshot = Some(self.current.clone());
+                KeyValueEvent::SnapshotKept { folded: self.folded }
             }
         }
     }
@@ -248,8 +248,8 @@ impl DatabaseFiles {
                 let Ok::<_, Infallible>(page) = selection.page(&self.current);
                 self.failed_read(id, &page.items).unwrap_or(KeyValueEvent::Page { id, page })
             }
-            Wanted::PageOfView { after } => {
-                let page = self.view.as_ref().map(|view| view.page(after));
+            Wanted::PageOfSnapshot { after } => {
+                let page = self.snapshot.as_ref().map(|snapshot| snapshot.page(after));
                 self.scanned(id, page.unwrap_or_default())
             }
         }
@@ -469,16 +469,16 @@ impl KeyValue for SimDatabase {
         self.start_read(id, Wanted::Selection(selection));
     }
 
-    fn keep_view(&mut self) {
-        self.start_write(Write::KeepView);
+    fn keep_snapshot(&mut self) {
+        self.start_write(Write::KeepSnapshot);
     }
 
-    fn drop_view(&mut self) {
-        self.drive.0.borrow_mut().database.view = None;
+    fn drop_snapshot(&mut self) {
+        self.drive.0.borrow_mut().database.snapshot = None;
     }
 
-    fn scan_view(&mut self, id: u64, after: Arc<[u8]>) {
-        self.start_read(id, Wanted::PageOfView { after });
+    fn scan_snapshot(&mut self, id: u64, after: Arc<[u8]>) {
+        self.start_read(id, Wanted::PageOfSnapshot { after });
     }
 
     fn next(&mut self) -> Option<KeyValueEvent> {

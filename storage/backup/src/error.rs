@@ -91,9 +91,9 @@ pub enum BackupError {
         /// The format.
         format: u32,
     },
-    /// Too few storage nodes answer with a usable view of their state.
+    /// Too few storage nodes answer with a usable snapshot of their state.
     #[error("too few storage nodes give their state: {why}")]
-    TooFewViews {
+    TooFewSnapshots {
         /// What the storage nodes said.
         why: String,
     },

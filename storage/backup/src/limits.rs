@@ -1,7 +1,7 @@
 //! The limits of a backup.
 //!
-//! A *view* is the state store of one storage node, as it was at one moment. `cut.rs` says which views fit
-//! together.
+//! A *snapshot* is the state store of one storage node, as it was at one moment. `cut.rs` says which
+//! snapshots fit together.
 
 use std::time::Duration;
 
@@ -15,21 +15,22 @@ pub const PART_MAX_BYTES: u64 = 256 << 20;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a storage node may take to answer.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a storage node may take for a view without which there is no backup. Its embedded database may
-/// have to write 64 MiB first.
-pub const NEEDED_VIEW_TIMEOUT: Duration = Duration::from_secs(200);
+/// How long a storage node may take for a snapshot without which there is no backup. Its embedded database
+/// may have to write 64 MiB first.
+pub const NEEDED_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(200);
 /// A backup fails if no storage node answers for this long while the state is read.
 pub const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How many times storage nodes are asked for views that fit together.
-pub const VIEWS_ATTEMPTS_MAX: u32 = 20;
-/// The pause before storage nodes are asked again, after too few of them had a view.
-pub const VIEWS_RETRY: Duration = Duration::from_millis(200);
-/// The number of records by which the second request for views is ahead of the end of the log.
+/// How many times storage nodes are asked for snapshots that fit together.
+pub const SNAPSHOTS_ATTEMPTS_MAX: u32 = 20;
+/// The pause before storage nodes are asked again, after too few of them had a snapshot.
+pub const SNAPSHOTS_RETRY: Duration = Duration::from_millis(200);
+/// The number of records by which the second request for snapshots is ahead of the end of the log.
 ///
-/// The first views are taken at once. If they do not fit together, the backup names a later position, and
-/// each node takes its next view when its log gets there. Each further request goes four times as far ahead.
+/// The first snapshots are taken at once. If they do not fit together, the backup names a later position, and
+/// each node takes its next snapshot when its log gets there. Each further request goes four times as far
+/// ahead.
 pub const AHEAD_MIN: u64 = 16;
-/// The most records by which a request for views is ahead of the end of the log.
+/// The most records by which a request for snapshots is ahead of the end of the log.
 pub const AHEAD_MAX: u64 = 1 << 16;
 /// How many requests for records may fail in a row. A request fails if the node lacks the next record, or
 /// sends a damaged copy.
@@ -52,7 +53,7 @@ pub const STALL_MAX: Duration = Duration::from_secs(60);
 /// How often [`STALL_MAX`] doubles after requests have stalled.
 pub const STALL_DOUBLINGS_MAX: u32 = 2;
 /// How long a request to a bucket is sent again. A store restarts within this time, and storage nodes keep
-/// their views for longer.
+/// their snapshots for longer.
 pub const STORE_RETRY_MAX: Duration = Duration::from_secs(300);
 /// The same, before the store has ever answered. Its address may be wrong, so the user is told sooner.
 pub const FIRST_RETRY_MAX: Duration = Duration::from_secs(60);

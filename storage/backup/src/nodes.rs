@@ -126,7 +126,7 @@ impl Nodes {
     /// Sends a request to the state store of a node. Returns its token.
     pub(crate) fn ask_state(&mut self, lane: LaneId, request: StateRequest<'_>) -> u64 {
         let token = self.new_token();
-        // A backup asks only about views (see `cut.rs`), and these belong to no epoch.
+        // A backup asks only about snapshots (see `cut.rs`), and these belong to no epoch.
         let epoch = Epoch(0);
         self.send(lane, &Message::State { token, epoch, request }.to_bytes());
         token

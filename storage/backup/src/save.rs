@@ -1,27 +1,27 @@
 //! Makes a backup of a running cluster.
 //!
-//! 1. The storage nodes take views of their state. `cut.rs` chooses views that fit together, and the *cut*:
-//!    the last position of the log that the backup has.
+//! 1. The storage nodes take snapshots of their state. `cut.rs` chooses snapshots that fit together, and the
+//!    *cut*: the last position of the log that the backup has.
 //! 2. Once the cut is committed, the log up to there is read. This comes before the state, because the nodes
 //!    go on trimming the log.
-//! 3. The state is merged from the views.
+//! 3. The state is merged from the snapshots.
 //! 4. The manifest is written.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, backups, cluster, nodes as meta_nodes};
-use halfmoon_storage::MergedViews;
+use halfmoon_storage::MergedSnapshots;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
 use halfmoon_wire::{
-    Epoch, Message, NodeId, NodeStatus, Records, SeqNum, StateReply, StateRequest, StateView,
+    BackupSnapshot, Epoch, Message, NodeId, NodeStatus, Records, SeqNum, StateReply, StateRequest,
 };
 
 use crate::cut;
 use crate::limits::{
     AHEAD_MAX, AHEAD_MIN, ANSWER_TIMEOUT, ATTEMPTS_MAX, LOG_ATTEMPTS_MAX, LOG_RETRY,
-    NEEDED_VIEW_TIMEOUT, SILENCE_MAX, VIEWS_ATTEMPTS_MAX, VIEWS_RETRY,
+    NEEDED_SNAPSHOT_TIMEOUT, SILENCE_MAX, SNAPSHOTS_ATTEMPTS_MAX, SNAPSHOTS_RETRY,
 };
 use crate::manifest::{Manifest, Part};
 use crate::nodes::{NodeEvent, Nodes};
@@ -47,31 +47,31 @@ pub enum Progress {
     State(u64),
 }
 
-/// A view of the state that a node keeps for this backup.
+/// A snapshot of the state that a node keeps for this backup.
 #[derive(Clone, Copy)]
-struct NodeView {
+struct NodeSnapshot {
     node: NodeId,
     lane: LaneId,
-    view: StateView,
+    snapshot: BackupSnapshot,
 }
 
-/// Views that fit together.
-struct Views {
+/// Snapshots that fit together.
+struct Snapshots {
     /// The last position of the log that the backup will have.
     cut: SeqNum,
-    /// The views that fit the cut. There is at least one.
-    all: Vec<NodeView>,
-    /// How many of the views have to be merged, so that no acknowledged write is missing.
+    /// The snapshots that fit the cut. There is at least one.
+    all: Vec<NodeSnapshot>,
+    /// How many of the snapshots have to be merged, so that no acknowledged write is missing.
     needed: usize,
-    /// The size of the smallest state store that has a view; 0 if none is known.
+    /// The size of the smallest state store that has a snapshot; 0 if none is known.
     state_bytes: u64,
 }
 
 /// The log of a backup.
 struct Log {
     parts: Vec<Part>,
-    /// The first of the views. The backup's log begins after the `start` of this view.
-    view: StateView,
+    /// The first of the snapshots. The backup's log begins after the `start` of this snapshot.
+    snapshot: BackupSnapshot,
     /// The time of the record at the cut, in ns since 1970.
     cut_ns: u64,
 }
@@ -137,19 +137,22 @@ pub fn save(
 fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest, BackupError> {
     let info = cluster::read(meta)?;
     let (mut nodes, missing) = Nodes::connect(meta, &info)?;
-    let views = take_views(&mut nodes, &info, &missing)?;
-    // With other members, these views may be too few.
+    let snapshots = take_snapshots(&mut nodes, &info, &missing)?;
+    // With other members, these snapshots may be too few.
     if cluster::read(meta)?.members.version != info.members.version {
         return Err(BackupError::MembersChanged);
     }
-    (output.progress)(Progress::Cut { position: views.cut, state_bytes: views.state_bytes });
+    (output.progress)(Progress::Cut {
+        position: snapshots.cut,
+        state_bytes: snapshots.state_bytes,
+    });
 
     let ask = |lane, epoch, from| ask_for_records(&mut nodes, lane, epoch, from);
-    let log = read_log(&views, output, ask)?;
-    let state = read_state(&mut nodes, &views, output)?;
+    let log = read_log(&snapshots, output, ask)?;
+    let state = read_state(&mut nodes, &snapshots, output)?;
     // The state has to be folded at least up to the start of the log. Otherwise, the backup would lack the
     // records in between.
-    if state.folded < log.view.start {
+    if state.folded < log.snapshot.start {
         return Err(BackupError::Trimmed);
     }
 
@@ -157,7 +160,7 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     // numbers. That does no harm, because a restored cluster begins with still higher ones.
     let later_info = cluster::read(meta)?;
     let incarnations = meta_nodes::incarnations(meta)?;
-    let start_epoch = log.view.begins;
+    let start_epoch = log.snapshot.begins;
     Ok(Manifest {
         format: Manifest::FORMAT,
         cluster: format!("{:032x}", info.id()),
@@ -166,8 +169,8 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
         authentication: info.authentication,
         lane_version: later_info.lane_version,
         cut_ns: log.cut_ns,
-        cut: views.cut.0,
-        start: log.view.start.0,
+        cut: snapshots.cut.0,
+        start: log.snapshot.start.0,
         start_epoch: [start_epoch.epoch.0, start_epoch.first.0],
         folded: state.folded.0,
         epoch: later_info.epoch().0,
@@ -181,106 +184,113 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     })
 }
 
-/// Asks the storage nodes for views, again and again, until enough of them fit together and the cut is
+/// Asks the storage nodes for snapshots, again and again, until enough of them fit together and the cut is
 /// committed. `missing` says why some nodes are not connected.
-fn take_views(
+fn take_snapshots(
     nodes: &mut Nodes,
     info: &ClusterInfo,
     missing: &[String],
-) -> Result<Views, BackupError> {
+) -> Result<Snapshots, BackupError> {
     let needed = info.sources_needed();
-    // Until a change of members is in effect, the views may be of an epoch with earlier members.
+    // Until a change of members is in effect, the snapshots may be of an epoch with earlier members.
     let quorum = info.recovery_sets().map(MemberSet::quorum).fold(0, usize::max);
     let mut refusals = Vec::new();
-    // Every log has reached position 0, so the first views are taken at once.
+    // Every log has reached position 0, so the first snapshots are taken at once.
     let mut from = SeqNum::ZERO;
     let mut ahead = AHEAD_MIN;
 
-    for _ in 0..VIEWS_ATTEMPTS_MAX {
-        let answers = ask_for_views(nodes, from, needed)?;
+    for _ in 0..SNAPSHOTS_ATTEMPTS_MAX {
+        let answers = ask_for_snapshots(nodes, from, needed)?;
         refusals = answers.refusals;
-        let views: Vec<StateView> = answers.views.iter().map(|answer| answer.view).collect();
+        let snapshots: Vec<BackupSnapshot> =
+            answers.snapshots.iter().map(|answer| answer.snapshot).collect();
 
-        if let Some(cut) = cut::choose(&views, needed) {
-            let all: Vec<NodeView> = cut.views.iter().map(|index| answers.views[*index]).collect();
-            let epoch = all[0].view.epoch;
+        if let Some(cut) = cut::choose(&snapshots, needed) {
+            let all: Vec<NodeSnapshot> =
+                cut.snapshots.iter().map(|index| answers.snapshots[*index]).collect();
+            let epoch = all[0].snapshot.epoch;
             if let Some(statuses) = await_commit(nodes, quorum, epoch, cut.position)? {
-                let stores = all.iter().filter_map(|view| Some(statuses.get(&view.lane)?.store));
+                let stores =
+                    all.iter().filter_map(|snapshot| Some(statuses.get(&snapshot.lane)?.store));
                 let state_bytes = stores.map(|store| store.bytes).min().unwrap_or(0);
-                return Ok(Views { cut: cut.position, all, needed, state_bytes });
+                return Ok(Snapshots { cut: cut.position, all, needed, state_bytes });
             }
             refusals.push(format!("no quorum has flushed the log up to position {}", cut.position));
         } else {
-            let views: Vec<_> = answers.views.iter().map(|view| (view.node, view.view)).collect();
-            refusals.extend(cut::misfits(&views));
+            let snapshots: Vec<_> = answers
+                .snapshots
+                .iter()
+                .map(|snapshot| (snapshot.node, snapshot.snapshot))
+                .collect();
+            refusals.extend(cut::misfits(&snapshots));
         }
 
-        if answers.has_timed_out && views.len() < needed {
+        if answers.has_timed_out && snapshots.len() < needed {
             break;
         }
 
-        if views.len() < needed {
-            std::thread::sleep(VIEWS_RETRY);
+        if snapshots.len() < needed {
+            std::thread::sleep(SNAPSHOTS_RETRY);
         }
 
-        // The next views are taken at a position that no node has reached yet.
-        let end = views.iter().map(|view| view.end).max().unwrap_or_default();
+        // The next snapshots are taken at a position that no node has reached yet.
+        let end = snapshots.iter().map(|snapshot| snapshot.end).max().unwrap_or_default();
         from = SeqNum(end.0.saturating_add(ahead));
         ahead = AHEAD_MAX.min(4 * ahead);
     }
 
     let reasons: Vec<&str> = missing.iter().chain(&refusals).map(String::as_str).collect();
-    Err(BackupError::TooFewViews { why: reasons.join("; ") })
+    Err(BackupError::TooFewSnapshots { why: reasons.join("; ") })
 }
 
-/// The answers to a request for views.
+/// The answers to a request for snapshots.
 #[derive(Default)]
-struct ViewAnswers {
-    views: Vec<NodeView>,
-    /// Why the other nodes have not given a view.
+struct SnapshotAnswers {
+    snapshots: Vec<NodeSnapshot>,
+    /// Why the other nodes have not given a snapshot.
     refusals: Vec<String>,
     /// Whether a node has not answered in time.
     has_timed_out: bool,
 }
 
-/// A request for a view that is not answered yet.
-struct ViewRequest {
+/// A request for a snapshot that is not answered yet.
+struct SnapshotRequest {
     node: NodeId,
     lane: LaneId,
     token: u64,
 }
 
-/// Asks all nodes for a view. Each node takes it once its log has reached `from`. Slow nodes get more time if
-/// there are not `needed` views without them.
-fn ask_for_views(
+/// Asks all nodes for a snapshot. Each node takes it once its log has reached `from`. Slow nodes get more
+/// time if there are not `needed` snapshots without them.
+fn ask_for_snapshots(
     nodes: &mut Nodes,
     from: SeqNum,
     needed: usize,
-) -> Result<ViewAnswers, BackupError> {
+) -> Result<SnapshotAnswers, BackupError> {
     let mut waiting = Vec::new();
     for (node, lane) in nodes.connected() {
-        let token = nodes.ask_state(lane, StateRequest::View { from });
-        waiting.push(ViewRequest { node, lane, token });
+        let token = nodes.ask_state(lane, StateRequest::Snapshot { from });
+        waiting.push(SnapshotRequest { node, lane, token });
     }
 
-    let mut answers = ViewAnswers::default();
+    let mut answers = SnapshotAnswers::default();
     let began = Instant::now();
     while !waiting.is_empty() {
         let is_needed =
-            answers.views.len() < needed && answers.views.len() + waiting.len() >= needed;
-        let timeout = if is_needed { NEEDED_VIEW_TIMEOUT } else { ANSWER_TIMEOUT };
+            answers.snapshots.len() < needed && answers.snapshots.len() + waiting.len() >= needed;
+        let timeout = if is_needed { NEEDED_SNAPSHOT_TIMEOUT } else { ANSWER_TIMEOUT };
         match nodes.next(began + timeout)? {
             Some(NodeEvent::Message(lane, message)) => {
                 let Ok(Message::StateAnswer { token, reply }) = Message::parse(&message) else {
                     continue;
                 };
                 let is_answered =
-                    |request: &ViewRequest| request.lane == lane && request.token == token;
+                    |request: &SnapshotRequest| request.lane == lane && request.token == token;
                 let Some(index) = waiting.iter().position(is_answered) else { continue };
 
-                let ViewRequest { node, .. } = waiting.swap_remove(index);
-                if let StateReply::View(view) = reply {
-                    answers.views.push(NodeView { node, lane, view });
+                let SnapshotRequest { node, .. } = waiting.swap_remove(index);
+                if let StateReply::Snapshot(snapshot) = reply {
+                    answers.snapshots.push(NodeSnapshot { node, lane, snapshot });
                 } else if let StateReply::Failed(why) = reply {
                     answers.refusals.push(format!("{node}: {why}"));
                 }
@@ -342,29 +352,29 @@ fn await_commit(
 /// Reads the log up to the cut. One node is asked until it does not answer, has no more records, or sends a
 /// damaged one. Then the next node is asked. `ask` works like [`ask_for_records`].
 fn read_log(
-    views: &Views,
+    snapshots: &Snapshots,
     output: &mut Output<'_>,
     mut ask: impl FnMut(LaneId, Epoch, SeqNum) -> Result<Option<Vec<u8>>, BackupError>,
 ) -> Result<Log, BackupError> {
     let mut writer = PartWriter::new("log", output.target.clone());
-    // There must be no gap between the folded state and the log. The state is merged from the first views in
-    // `views.all`, and a view is folded at least up to its own `start`. So the backup's log begins after the
-    // `start` of the first view.
-    let view = views.all[0].view;
-    let mut epoch = view.epoch;
-    let mut next = view.start.next();
+    // There must be no gap between the folded state and the log. The state is merged from the first snapshots
+    // in `snapshots.all`, and a snapshot is folded at least up to its own `start`. So the backup's log begins
+    // after the `start` of the first snapshot.
+    let snapshot = snapshots.all[0].snapshot;
+    let mut epoch = snapshot.epoch;
+    let mut next = snapshot.start.next();
     let mut bytes = 0;
     // The epoch of the last record, and its time.
     let mut last = None;
 
     let mut nodes_tried = 0;
     let mut failed_attempts = 0;
-    while next <= views.cut {
-        let lane = views.all[nodes_tried % views.all.len()].lane;
+    while next <= snapshots.cut {
+        let lane = snapshots.all[nodes_tried % snapshots.all.len()].lane;
         let Some(answer) = ask(lane, epoch, next)? else {
             nodes_tried += 1;
             failed_attempts += 1;
-            if failed_attempts > views.all.len() {
+            if failed_attempts > snapshots.all.len() {
                 return Err(BackupError::NodesGone);
             }
             continue;
@@ -383,7 +393,7 @@ fn read_log(
         // The last records of the answer may come after the cut.
         let mut len = 0;
         for record in Records::new(records).map_while(Result::ok) {
-            if record.seq() != next || next > views.cut {
+            if record.seq() != next || next > snapshots.cut {
                 break;
             }
             len += record.bytes().len();
@@ -412,10 +422,10 @@ fn read_log(
 
     let parts = writer.finish()?;
     match last {
-        // The record at the cut must belong to the epoch of the views. Then the quorum that has flushed this
-        // record has also flushed the epoch's opening record, and no recovery can choose a log without the
-        // cut.
-        Some((epoch, cut_ns)) if epoch == view.epoch => Ok(Log { parts, view, cut_ns }),
+        // The record at the cut must belong to the epoch of the snapshots. Then the quorum that has flushed
+        // this record has also flushed the epoch's opening record, and no recovery can choose a log without
+        // the cut.
+        Some((epoch, cut_ns)) if epoch == snapshot.epoch => Ok(Log { parts, snapshot, cut_ns }),
         _ => Err(BackupError::Trimmed),
     }
 }
@@ -451,23 +461,23 @@ fn ask_for_records(
     Ok(None)
 }
 
-/// Merges the state from the views.
+/// Merges the state from the snapshots.
 fn read_state(
     nodes: &mut Nodes,
-    views: &Views,
+    snapshots: &Snapshots,
     output: &mut Output<'_>,
 ) -> Result<State, BackupError> {
     let mut writer = PartWriter::new("state", output.target.clone());
-    // Without a connection to its node, a view cannot be read.
+    // Without a connection to its node, a snapshot cannot be read.
     let connected = nodes.connected();
     let mut reachable: Vec<(NodeId, LaneId)> =
-        views.all.iter().map(|view| (view.node, view.lane)).collect();
+        snapshots.all.iter().map(|snapshot| (snapshot.node, snapshot.lane)).collect();
     reachable.retain(|node_and_lane| connected.contains(node_and_lane));
-    if reachable.len() < views.needed {
+    if reachable.len() < snapshots.needed {
         return Err(BackupError::NodesGone);
     }
 
-    let mut merged = MergedViews::new(&reachable, views.needed, Instant::now());
+    let mut merged = MergedSnapshots::new(&reachable, snapshots.needed, Instant::now());
     let mut bytes = 0;
     let mut last_answer = Instant::now();
     while !merged.is_over() {
@@ -491,7 +501,7 @@ fn read_state(
             let (key, value) = (&put.key, &put.value);
             len += key.len() + value.len();
             // A slow target may take minutes for a part. A node ends a connection that is not read for some
-            // seconds, and its view with it.
+            // seconds, and its snapshot with it.
             let receive = || nodes.turn(Instant::now() + LOG_RETRY);
             writer =
                 writer.write_or_wait(&[&parts::entry_head(key, value), key, value], receive)?;
@@ -516,8 +526,8 @@ fn read_state(
     Ok(State { parts: writer.finish()?, folded: merged.folded() })
 }
 
-/// Passes an event of a node on to the views that are merged.
-fn pass_on(event: &NodeEvent, merged: &mut MergedViews) -> Result<(), BackupError> {
+/// Passes an event of a node on to the snapshots that are merged.
+fn pass_on(event: &NodeEvent, merged: &mut MergedSnapshots) -> Result<(), BackupError> {
     let now = Instant::now();
     match event {
         NodeEvent::Message(lane, message) => {
@@ -569,9 +579,9 @@ mod tests {
         bytes
     }
 
-    /// The view of a node whose log has one record.
-    fn view_of(node: u32) -> NodeView {
-        let view = StateView {
+    /// The snapshot of a node whose log has one record.
+    fn snapshot_of(node: u32) -> NodeSnapshot {
+        let snapshot = BackupSnapshot {
             epoch: Epoch(1),
             end: SeqNum(1),
             latest: SeqNum(1),
@@ -579,7 +589,7 @@ mod tests {
             begins: EpochStart::default(),
             folded: SeqNum::ZERO,
         };
-        NodeView { node: NodeId(node), lane: LaneId::new(node, 0), view }
+        NodeSnapshot { node: NodeId(node), lane: LaneId::new(node, 0), snapshot }
     }
 
     #[test]
@@ -593,12 +603,16 @@ mod tests {
             bytes: 0,
             max_bytes_per_second: u64::MAX,
         };
-        let views =
-            Views { cut: SeqNum(1), all: (0..3).map(view_of).collect(), needed: 2, state_bytes: 0 };
+        let snapshots = Snapshots {
+            cut: SeqNum(1),
+            all: (0..3).map(snapshot_of).collect(),
+            needed: 2,
+            state_bytes: 0,
+        };
 
         // Each node answers only once.
         let mut answers = [Some(b"damaged".to_vec()), Some(record(2)), Some(record(1))];
-        let log = read_log(&views, &mut output, |lane, epoch, first| {
+        let log = read_log(&snapshots, &mut output, |lane, epoch, first| {
             let records = answers[lane.slot()].take().expect("no node is asked twice");
             let chunk =
                 Message::LogChunk { token: 1, epoch, first, end: SeqNum(1), records: &records };

@@ -287,7 +287,8 @@ fn record(seq: u64, tags: &[Tag], payload: &[u8]) -> Vec<u8> {
 
 /// The record of an instance, with the tags that an engine gives it.
 fn entry(seq: u64, instance: u128, init: Option<Init>, body: Body) -> Vec<u8> {
-    let entry = Entry { instance: InstanceId(instance), run: RunId(1), init, question: None, body };
+    let entry =
+        Entry { instance: InstanceId(instance), run: RunId(1), init, argument_hash: None, body };
     let mut tags: Vec<_> = entry.writes().map(|(object, _)| object.tag()).collect();
     if entry.inits().next().is_some() || matches!(entry.body, Body::Finish { .. }) {
         tags.push(tag::intent());
@@ -498,7 +499,7 @@ fn a_record_without_the_tag_of_its_object_or_without_a_write_leaves_no_base() {
         instance: InstanceId(1),
         run: RunId(1),
         init: None,
-        question: None,
+        argument_hash: None,
         body: Body::Write { object: object(1), value: None },
     };
     let without_the_tag = record(1, &[], &entry.encode());

@@ -21,7 +21,7 @@
 //! | [`nodes`] | `incarnation-floor` | a number that later incarnations of all nodes exceed |
 //! | [`nodes`] | `incarnations/<node>` | the last incarnation that was given out for the node |
 //! | [`nodes`] | `nodes/<role>-<node>` | [`NodeEntry`]: where the node listens |
-//! | [`notes`] | `hosts/<role>-<node>`, `engines/engine-<node>` | what a node says about its host, and to
+//! | [`node_info`] | `hosts/<role>-<node>`, `engines/engine-<node>` | what a node says about its host, and to
 //! other engines |
 //! | [`recover`] | `reports/<cluster>/<node>`, `roll-call` | what a storage node has, and the request for
 //! that |
@@ -46,8 +46,8 @@ pub mod health;
 mod helpers;
 pub mod machine;
 pub mod marks;
+pub mod node_info;
 pub mod nodes;
-pub mod notes;
 pub mod pause;
 mod publisher;
 pub mod recover;

@@ -190,8 +190,8 @@ pub fn withdraw(store: &dyn MetaStore, entry: &NodeEntry) -> Result<(), ClusterE
         return Ok(());
     }
     match store.delete(&key, found.revision) {
-        // After a conflict, the entry belongs to a later incarnation, and stays. In both cases, the note on
-        // the versions of this incarnation is no longer needed.
+        // After a conflict, the entry belongs to a later incarnation, and stays. In both cases, the node info
+        // on the versions of this incarnation is no longer needed.
         Ok(()) | Err(CasError::Conflict { .. }) => versions::withdraw(store, entry),
         Err(CasError::Failed(error)) => Err(error.into()),
         Err(CasError::Unknown { source }) => Err(ClusterError::Unknown(source)),

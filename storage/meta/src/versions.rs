@@ -1,7 +1,7 @@
 //! The versions that nodes speak ([`halfmoon_wire::version`]), and the release that each node runs.
 //!
-//! Each node writes them into a *note* before it publishes its [`NodeEntry`]. The entries of nodes that have
-//! last run 0.1.0 have none.
+//! Each node writes them into a node info before it publishes its [`NodeEntry`]. The entries of nodes that
+//! have last run 0.1.0 have none.
 //!
 //! A new cluster gets its first version before its first epoch. Engines publish themselves only after that.
 //! So a node that is held at an older version writes a *hold* when it starts.
@@ -12,13 +12,14 @@ use serde::{Deserialize, Serialize};
 use crate::typed::{self, Change};
 use crate::{CasError, ClusterError, ClusterInfo, MetaStore, NodeEntry, cluster, nodes};
 
-/// The prefix of the keys of notes. The role and the number of the node follow.
+/// The prefix of the keys of node infos. The role and the number of the node follow.
 const PREFIX: &str = "versions/";
 
 /// The key of the hold.
 const HOLD_KEY: &str = "versions/hold";
 
-/// The version of a node without a note, and of a cluster whose record names none. That includes a new one.
+/// The version of a node without a node info, and of a cluster whose record names none. That includes a new
+/// one.
 pub(crate) const FIRST: u16 = 3;
 
 /// The program that a node runs.
@@ -26,17 +27,17 @@ pub(crate) const FIRST: u16 = 3;
 pub struct Program {
     /// The versions that the node speaks.
     pub versions: Versions,
-    /// The release of Halfmoon. `None` if the release is too old to write a note.
+    /// The release of Halfmoon. `None` if the release is too old to write a node info.
     pub release: Option<String>,
     /// The [machine](crate::machine) on which the program runs. Releases before 0.3.0 do not say.
     pub machine: Option<String>,
 }
 
-/// The note of a node. Fields that a reader does not know are ignored, so later releases may add some.
+/// The node info of a node. Fields that a reader does not know are ignored, so later releases may add some.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Note {
-    /// The incarnation and the process that the note is about. If the published entry belongs to another
-    /// incarnation or process, the note does not count.
+struct VersionInfo {
+    /// The incarnation and the process that the node info is about. If the published entry belongs to another
+    /// incarnation or process, the node info does not count.
     incarnation: u64,
     pid: u32,
     oldest: u16,
@@ -52,7 +53,7 @@ struct Hold {
     newest: u16,
 }
 
-impl Note {
+impl VersionInfo {
     fn is_about(&self, entry: &NodeEntry) -> bool {
         (self.incarnation, self.pid) == (entry.incarnation().0, entry.pid)
     }
@@ -64,7 +65,7 @@ impl Note {
     }
 }
 
-/// Writes the note of a node that is about to publish `entry`.
+/// Writes the node info of a node that is about to publish `entry`.
 ///
 /// # Errors
 /// Errors of the store.
@@ -73,7 +74,7 @@ pub fn publish(
     entry: &NodeEntry,
     versions: Versions,
 ) -> Result<(), ClusterError> {
-    let note = Note {
+    let info = VersionInfo {
         incarnation: entry.incarnation().0,
         pid: entry.pid,
         oldest: versions.oldest(),
@@ -81,12 +82,12 @@ pub fn publish(
         release: env!("CARGO_PKG_VERSION").to_owned(),
         machine: Some(crate::machine::describe()),
     };
-    typed::change(store, &key(entry.role(), entry.node()), |_: Option<Note>| {
-        Ok(Change::Write(note.clone(), ()))
+    typed::change(store, &key(entry.role(), entry.node()), |_: Option<VersionInfo>| {
+        Ok(Change::Write(info.clone(), ()))
     })
 }
 
-/// Publishes the note and the entry of a running node again, if the store has gone back to a time before
+/// Publishes the node info and the entry of a running node again, if the store has gone back to a time before
 /// them.
 ///
 /// # Errors
@@ -104,11 +105,11 @@ pub fn keep_published(
     nodes::publish(store, entry)
 }
 
-/// Deletes the note of a node whose entry is gone.
+/// Deletes the node info of a node whose entry is gone.
 pub(crate) fn withdraw(store: &dyn MetaStore, entry: &NodeEntry) -> Result<(), ClusterError> {
     let key = key(entry.role(), entry.node());
     let Some(found) = store.get(&key)? else { return Ok(()) };
-    if !typed::decode::<Note>(&key, &found)?.is_about(entry) {
+    if !typed::decode::<VersionInfo>(&key, &found)?.is_about(entry) {
         return Ok(());
     }
     match store.delete(&key, found.revision) {
@@ -123,16 +124,16 @@ pub(crate) fn withdraw(store: &dyn MetaStore, entry: &NodeEntry) -> Result<(), C
 /// # Errors
 /// Errors of the store, or a damaged entry.
 pub fn list(store: &dyn MetaStore) -> Result<Vec<(NodeEntry, Program)>, ClusterError> {
-    let notes = store.list(PREFIX)?;
+    let infos = store.list(PREFIX)?;
     let mut programs = Vec::new();
     for entry in nodes::list(store)? {
         let key = key(entry.role(), entry.node());
-        let note = match notes.iter().find(|(found, _)| *found == key) {
-            Some((key, note)) => Some(typed::decode::<Note>(key, note)?),
+        let info = match infos.iter().find(|(found, _)| *found == key) {
+            Some((key, info)) => Some(typed::decode::<VersionInfo>(key, info)?),
             None => None,
         };
-        let program = match note {
-            Some(note) if note.is_about(&entry) => note.program(),
+        let program = match info {
+            Some(info) if info.is_about(&entry) => info.program(),
             Some(_) | None => {
                 Program { versions: Versions::from(FIRST, 0), release: None, machine: None }
             }

@@ -115,7 +115,7 @@ struct Source {
     is_answering: bool,
     /// What the source has sent.
     feed: Feed,
-    /// Whether the source confirms entries (C8). The own store and the views of a backup do not.
+    /// Whether the source confirms entries (C8). The own store and the snapshots of a backup do not.
     can_confirm: bool,
     /// The entries that the last request has asked the source to confirm.
     offered: Vec<Pair>,
@@ -270,9 +270,13 @@ impl StateCopy {
         }
     }
 
-    /// Creates a copy that merges the views which these nodes keep for a backup. None of the nodes is still
-    /// copying the state itself.
-    pub(crate) fn of_views(mut nodes: Vec<NodeId>, sources_needed: usize, now: Instant) -> Self {
+    /// Creates a copy that merges the snapshots which these nodes keep for a backup. None of the nodes is
+    /// still copying the state itself.
+    pub(crate) fn of_snapshots(
+        mut nodes: Vec<NodeId>,
+        sources_needed: usize,
+        now: Instant,
+    ) -> Self {
         let no_node = NodeId(u32::MAX);
         let mut copy = Self::new(no_node, Vec::new());
         copy.sources_needed = sources_needed;

@@ -40,10 +40,10 @@ mod role;
 mod run;
 mod scrub;
 mod segment_dir;
+mod snapshots;
 mod spare;
 mod stagger;
 mod state;
-mod views;
 
 pub use admission::meet_store;
 pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready, parts_of_machine};
@@ -63,8 +63,8 @@ pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration, f
 pub use role::Role;
 pub use run::{run, run_with};
 pub use scrub::ScrubPace;
+pub use snapshots::MergedSnapshots;
 pub use state::{
     BinaryPiece, Hole, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, StoreSize,
     Synced,
 };
-pub use views::MergedViews;

@@ -157,12 +157,12 @@ pub const CACHES_DEFAULT_BYTES: u64 = 64 << 20;
 pub const BINARY_MAX_BYTES: u64 = 1 << 30;
 /// The most requests for pages of the state that wait at the same time. Further ones fail as busy.
 pub const SCANS_MAX: usize = 8;
-/// A backup asks for a view of the state at a position of the log. This is how long the node waits for that
-/// position. After this time, the node takes the view even if its log has not got there.
-pub const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a node keeps a view that is not read. As long as it is kept, replaced values take room on the
+/// A backup asks for a snapshot of the state at a position of the log. This is how long the node waits for
+/// that position. After this time, the node takes the snapshot even if its log has not got there.
+pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node keeps a snapshot that is not read. As long as it is kept, replaced values take room on the
 /// disk.
-pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
+pub const SNAPSHOT_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
 // Large values.
 

@@ -29,7 +29,7 @@ halfmoon_transport::define_metrics! {
     copied_bytes: counter "Bytes of state that this node has copied from its peers as a new member.";
     refilled_bytes: counter "Bytes of state that this node had missed, and has got from other members.";
     state_whole: gauge "1 if this node has all of the state, 0 while it is copied.";
-    views: counter "Views of the state that this node has taken for backups.";
+    views: counter "Snapshots of the state that this node has taken for backups.";
     scrubs: counter "How often the logs on the disk were read to look for damage.";
     scrubbed_bytes: counter "Bytes of the logs that were read to look for damage.";
     scrub_left_seconds: gauge "About how long the present check of the state store will still take.";

@@ -8,9 +8,9 @@ mod messages;
 mod readiness;
 mod refilling;
 mod room;
+mod snapshots;
 mod store_lag;
 mod troubles;
-mod viewing;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -52,8 +52,8 @@ use copying::Copying;
 use readiness::Readiness;
 use refilling::RefillReport;
 use room::Room;
+use snapshots::BackupSnapshots;
 use store_lag::StoreLag;
-use viewing::Viewing;
 
 /// A storage node without a thread of its own. The thread that hosts it calls [`Role::turn`].
 pub struct Role<T, D: Disk> {
@@ -94,7 +94,7 @@ struct Core<D: Disk> {
     refill_report: RefillReport,
     readiness: Readiness,
     collecting: Collecting,
-    viewing: Viewing,
+    snapshots: BackupSnapshots,
     room: Room,
     store_lag: StoreLag,
     /// The troubles that the engines were told.
@@ -240,7 +240,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             state: State::open(state, metrics.clone())?,
             copying: Copying::new(has_all_state, parts.lost_state),
             collecting: Collecting::new(),
-            viewing: Viewing::default(),
+            snapshots: BackupSnapshots::default(),
             room: Room::default(),
             store_lag: StoreLag::new(now),
             troubles: StoreTroubles::default(),
@@ -314,7 +314,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         core.state.set_room(core.room.error().is_none(), &mut core.lanes);
 
         // Continue the work in the background.
-        core.take_view();
+        core.take_snapshot();
         core.copy_state()?;
         core.refill_state()?;
         let has_more_garbage = core.collect_garbage();

@@ -18,8 +18,8 @@ mod reading;
 mod request;
 mod scan;
 pub(crate) mod selection;
+mod snapshot;
 mod store;
-mod view;
 mod writing;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -51,7 +51,7 @@ use crate::state::damage::OwnValue;
 use crate::state::reading::BinaryRead;
 use crate::state::request::RequestError;
 use crate::state::scan::Scans;
-use crate::state::view::Views;
+use crate::state::snapshot::Snapshots;
 use crate::state::writing::{DelayedWrite, note_extents};
 
 pub use entry::{Put, PutRule};
@@ -114,7 +114,7 @@ pub(crate) struct State<F> {
     has_all_state: bool,
     bookmarks: Bookmarks,
     scans: Scans,
-    views: Views,
+    snapshots: Snapshots,
     own_outline: OwnOutline,
     own_value: OwnValue,
     /// Damage that was found and not taken yet ([`Self::take_damage`]).
@@ -207,7 +207,7 @@ impl<F: Clone> State<F> {
             has_all_state: parts.has_all_state,
             bookmarks,
             scans: Scans::default(),
-            views: Views::default(),
+            snapshots: Snapshots::default(),
             own_outline: OwnOutline::None,
             own_value: OwnValue::None,
             damage: None,
@@ -341,13 +341,13 @@ impl<F: Clone> State<F> {
         }
     }
 
-    /// Drops the waiting requests and the view of a lane that is down.
+    /// Drops the waiting requests and the snapshot of a lane that is down.
     pub(crate) fn lane_down(&mut self, lane: LaneId) {
         self.delayed_writes.retain(|write| write.lane != lane);
         self.delayed_bytes = self.delayed_writes.iter().map(|write| write.message.len()).sum();
         self.binary_reads.retain(|read| read.pending.id.lane != lane);
         self.scans.lane_down(lane);
-        self.drop_view(lane);
+        self.drop_snapshot(lane);
     }
 
     /// Begins writes of the state log, and hands back segments that it has dropped. `may_prepare` says
@@ -444,7 +444,7 @@ impl<F: Clone> State<F> {
                         self.own_outline.finish(id, page);
                     }
                 }
-                KeyValueEvent::ViewKept { folded } => self.finish_view(folded, lanes),
+                KeyValueEvent::SnapshotKept { folded } => self.finish_snapshot(folded, lanes),
                 KeyValueEvent::Unreadable { id, hole, damage } => {
                     self.fail_read(id, hole.as_ref(), lanes);
                     self.damage = self.damage.take().or(damage);
@@ -480,12 +480,12 @@ impl<F: Clone> State<F> {
         add(&self.metrics.state_requests, 1);
         let PeerRequest { id, epoch, content } = *request;
 
-        // A backup reads its view in any epoch.
+        // A backup reads its snapshot in any epoch.
         if let StateRequest::Scan { after, offset } = content
-            && self.has_view(id.lane)
+            && self.has_snapshot(id.lane)
         {
             let wanted = Wanted::Page { after: after.into(), known: None };
-            self.scan_view(Pending { id, wanted }, offset, lanes);
+            self.scan_snapshot(Pending { id, wanted }, offset, lanes);
             return Ok(());
         }
 
@@ -562,8 +562,8 @@ impl<F: Clone> State<F> {
             }
             StateRequest::ListCells { from, end } => self.list_cells(id, from, end, lanes),
             StateRequest::ListResults { after, .. } => self.list_results(id, after, lanes),
-            // The role handles requests for views and comparisons, because they depend on the log.
-            StateRequest::View { .. }
+            // The role handles requests for snapshots and comparisons, because they depend on the log.
+            StateRequest::Snapshot { .. }
             | StateRequest::Compare { .. }
             | StateRequest::PutCell { .. }
             | StateRequest::ForgetCell { .. }

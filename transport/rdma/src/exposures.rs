@@ -15,7 +15,7 @@ use halfmoon_transport::regions::Target;
 use halfmoon_transport::{Access, LaneId, Memory, RegionId};
 use halfmoon_wire::broken;
 
-use crate::note::NoteKind;
+use crate::control::ControlKind;
 use crate::registrar::Registrar;
 use crate::verbs::{Device, Reach, Registration};
 
@@ -69,8 +69,8 @@ struct Withdrawn {
 
 /// The answer to a peer that asks where a region is.
 pub(crate) enum Answer {
-    /// A note that says where the region is.
-    Here(NoteKind),
+    /// A control message that says where the region is.
+    Here(ControlKind),
     /// The region is being registered. [`Exposures::finished_order`] names the lane when that is done.
     Later,
     Withdrawn,
@@ -105,8 +105,8 @@ impl Exposures {
         self.last_id = self.last_id.max(region.0);
     }
 
-    /// Registers the regions that only a new lane's peer may write to. Returns the notes that say where they
-    /// are. This happens at once, so that the lane can still use TCP if it fails.
+    /// Registers the regions that only a new lane's peer may write to. Returns the control messages that say
+    /// where they are. This happens at once, so that the lane can still use TCP if it fails.
     ///
     /// A region for all peers is registered only when the first peer asks for it. Such regions are large,
     /// like the memory of workers, and hardly any peer writes to them.
@@ -114,10 +114,10 @@ impl Exposures {
         &mut self,
         lane: LaneId,
         device: &Arc<Device>,
-    ) -> io::Result<Vec<NoteKind>> {
+    ) -> io::Result<Vec<ControlKind>> {
         let all = self.exposed.iter_mut();
         all.filter(|(_, exposure)| exposure.access == Access::Lane(lane))
-            .map(|(region, exposure)| exposure.note(*region, device))
+            .map(|(region, exposure)| exposure.control(*region, device))
             .collect()
     }
 
@@ -140,7 +140,7 @@ impl Exposures {
 
         let is_small = exposure.memory.len_bytes() <= AT_ONCE_MAX_BYTES;
         let answer = if is_small || exposure.registration(device).is_some() {
-            exposure.note(region, device).map(Answer::Here)
+            exposure.control(region, device).map(Answer::Here)
         } else {
             let memory = Arc::clone(&exposure.memory);
             self.order(region, Some(lane), device, memory).map(|()| Answer::Later)
@@ -319,19 +319,20 @@ impl Exposure {
         self.registrations.iter().find(|registration| registration.is_of(device))
     }
 
-    /// The note that says where the region is. If it is not registered with this adapter, that happens now.
-    fn note(&mut self, region: u32, device: &Arc<Device>) -> io::Result<NoteKind> {
-        let note = |registration: &Registration| NoteKind::Exposed {
+    /// The control message that says where the region is. If it is not registered with this adapter, that
+    /// happens now.
+    fn control(&mut self, region: u32, device: &Arc<Device>) -> io::Result<ControlKind> {
+        let control = |registration: &Registration| ControlKind::Exposed {
             region,
             rkey: registration.rkey(),
             address: registration.address(),
             len: registration.len() as u64,
         };
         if let Some(existing) = self.registration(device) {
-            return Ok(note(existing));
+            return Ok(control(existing));
         }
         let new = Rc::new(Registration::new(device, Arc::clone(&self.memory), Reach::Peer)?);
         self.registrations.push(Rc::clone(&new));
-        Ok(note(&new))
+        Ok(control(&new))
     }
 }

@@ -15,8 +15,8 @@
 //! | registration | the permission for an adapter to reach a range of memory |
 //! | link | the RDMA connection of a lane: a queue pair, and what waits to leave |
 //! | first word | the word that each side writes into the other's memory, to show that a new link works |
-//! | note | a short message over a link. When it arrives, all writes before it are in place |
-//! | immediate | a number that a write carries to the peer. It does the work of most notes |
+//! | control message | a short message over a link. When it arrives, all writes before it are in place |
+//! | immediate | a number that a write carries to the peer. It does the work of most control messages |
 //!
 //! The program also starts where libibverbs is not installed: the library is loaded when it is needed.
 //!
@@ -31,6 +31,7 @@ use halfmoon_transport::NoRdma;
 mod addresses;
 mod choice;
 mod completion_queues;
+mod control;
 mod conversation;
 mod device_watcher;
 mod event_poll;
@@ -39,7 +40,6 @@ mod library;
 mod link;
 mod link_table;
 mod message;
-mod note;
 mod rdma;
 mod registrar;
 mod shared_copies;

@@ -1,17 +1,17 @@
-//! A *link* is this node's end of the RDMA connection that carries a lane. The link queues writes and notes
-//! for the peer, and handles what the adapter reports.
+//! A *link* is this node's end of the RDMA connection that carries a lane. The link queues writes and control
+//! messages for the peer, and handles what the adapter reports.
 //!
 //! A posted write is not handed to the adapter at once. It joins the *chain*: work requests that `flush`
 //! hands over together. A write that cannot leave yet waits in a queue, and so does everything after it. If
-//! a chain has writes, the last one carries an immediate, or a note follows it.
+//! a chain has writes, the last one carries an immediate, or a control message follows it.
 //!
 //! The adapter does the requests in order, and reports the end of only a few. When it reports one, all
 //! requests before it have ended, too.
 //!
 //! The registered memory of each end has two parts:
 //!
-//! - The *slots* receive notes, one note each. So a note may leave only if the peer has a free slot. An
-//!   immediate takes a slot, too, and counts as a note.
+//! - The *slots* receive control messages, one control message each. So a control message may leave only if
+//!   the peer has a free slot. An immediate takes a slot, too, and counts as a control message.
 //! - The *staging area* holds copies of data that is about to be sent.
 
 mod inbound;
@@ -31,11 +31,11 @@ use rustc_hash::FxHashMap;
 
 use crate::addresses::PortAddress;
 use crate::choice::Settings;
+use crate::control::ControlKind;
 use crate::message::End;
-use crate::note::NoteKind;
 use crate::staging::Staging;
 use crate::verbs::{
-    CompletionQueue, Device, NOTES_DEPTH, QueuePair, RECEIVE_GROUP, Registration, SEND_DEPTH,
+    CONTROL_DEPTH, CompletionQueue, Device, QueuePair, RECEIVE_GROUP, Registration, SEND_DEPTH,
 };
 use crate::work::LinkId;
 
@@ -45,8 +45,8 @@ use outbound::Owed;
 /// The limit of bytes queued on a lane, as over TCP. Above it, the lane takes no more writes.
 pub(crate) const QUEUE_BYTES: usize = 8 << 20;
 
-/// Each queued write or note counts as this many bytes in addition to its data. So the limit of queued bytes
-/// also limits how many there are.
+/// Each queued write or control message counts as this many bytes in addition to its data. So the limit of
+/// queued bytes also limits how many there are.
 const ITEM_BYTES: usize = 64;
 
 /// The size of the staging area.
@@ -59,21 +59,22 @@ pub(crate) const DIRECT_BYTES: usize = 16 << 10;
 /// A longer write consists of several work requests, which the adapter does one after the other.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Some notes of the peer are questions, for example where a region is. Each answer is a note, too, and needs
-/// a free slot at the peer. If more than this many answers wait for a slot, the lane ends.
+/// Some control messages of the peer are questions, for example where a region is. Each answer is a control
+/// message, too, and needs a free slot at the peer. If more than this many answers wait for a slot, the lane
+/// ends.
 const ANSWERS_MAX: usize = 1024;
 
 /// How long the adapter may have work and make no progress. After that, the lane ends. Most adapters report a
 /// failure much earlier, but some software adapters do not.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
-/// The size of a slot for a note.
-const NOTE_SLOT_BYTES: usize = 64;
-/// The offset of the slots for notes that are sent, in a link's buffers. The slots for notes that arrive come
-/// before them.
-const SENT_NOTES_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
+/// The size of a slot for a control message.
+const CONTROL_SLOT_BYTES: usize = 64;
+/// The offset of the slots for control messages that are sent, in a link's buffers. The slots for control
+/// messages that arrive come before them.
+const SENT_CONTROL_OFFSET: usize = CONTROL_DEPTH as usize * CONTROL_SLOT_BYTES;
 /// The offset of the staging area in a link's buffers. The slots come before it.
-const STAGING_OFFSET: usize = SENT_NOTES_OFFSET + SEND_DEPTH * NOTE_SLOT_BYTES;
+const STAGING_OFFSET: usize = SENT_CONTROL_OFFSET + SEND_DEPTH * CONTROL_SLOT_BYTES;
 
 /// How far a link has come.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -91,8 +92,8 @@ pub(crate) enum Stage {
 
 /// One end of a connection.
 pub(crate) struct Link {
-    /// Its buffers have the slots for notes, and then the staging area. It is dropped first, so the adapter
-    /// has stopped when other memory is released.
+    /// Its buffers have the slots for control messages, and then the staging area. It is dropped first, so
+    /// the adapter has stopped when other memory is released.
     pair: QueuePair,
     id: LinkId,
     address: PortAddress,
@@ -104,13 +105,13 @@ pub(crate) struct Link {
     /// Where the peer's regions are, as far as it has said.
     remotes: FxHashMap<u32, Remote>,
     owed: Owed,
-    /// Writes and notes that have to leave after the chain, in order.
+    /// Writes and control messages that have to leave after the chain, in order.
     queue: VecDeque<Item>,
     /// Bytes in `queue`, with [`ITEM_BYTES`] for each item.
     queued_bytes: usize,
-    /// Notes that do not wait for writes before them.
-    urgent: VecDeque<NoteKind>,
-    /// How many notes in `queue` answer the peer.
+    /// Control messages that do not wait for writes before them.
+    urgent: VecDeque<ControlKind>,
+    /// How many control messages in `queue` answer the peer.
     queued_answers: usize,
     /// Which part of the staging area is in use.
     staging: Staging<{ STAGING_BYTES as u64 }>,
@@ -143,16 +144,16 @@ pub(crate) struct Link {
     dropped_region: Option<u32>,
 }
 
-/// Counters for both directions of a link. The counters of notes wrap around at 2^32.
+/// Counters for both directions of a link. The counters of control messages wrap around at 2^32.
 #[derive(Default)]
 struct Counts {
-    /// Notes that were sent.
-    notes_sent: u32,
-    /// How many of `notes_sent` the peer has reported as taken. Their slots are free again.
-    notes_returned: u32,
-    /// Notes of the peer that were taken.
-    notes_taken: u32,
-    /// How many of `notes_taken` the peer knows of. Their slots are back with the adapter.
+    /// Control messages that were sent.
+    controls_sent: u32,
+    /// How many of `controls_sent` the peer has reported as taken. Their slots are free again.
+    controls_returned: u32,
+    /// Control messages of the peer that were taken.
+    controls_taken: u32,
+    /// How many of `controls_taken` the peer knows of. Their slots are back with the adapter.
     reported_taken: u32,
     /// Signalled writes that were handed to the adapter or dropped. A write is *signalled* if it has a token.
     signalled: u64,
@@ -166,8 +167,8 @@ struct Counts {
 
 impl Counts {
     /// How many of the slots that were taken are back with the adapter.
-    const fn notes_freed(&self) -> u32 {
-        self.notes_taken - self.notes_taken % RECEIVE_GROUP as u32
+    const fn controls_freed(&self) -> u32 {
+        self.controls_taken - self.controls_taken % RECEIVE_GROUP as u32
     }
 }
 
@@ -189,7 +190,7 @@ struct Remote {
 
 /// Something that has to leave.
 enum Item {
-    Note(NoteKind),
+    Control(ControlKind),
     Write(QueuedWrite),
 }
 
@@ -267,7 +268,7 @@ impl Link {
             prepared_region: None,
             dropped_region: None,
         };
-        (0..NOTES_DEPTH as usize)
+        (0..CONTROL_DEPTH as usize)
             .step_by(RECEIVE_GROUP)
             .try_for_each(|first| link.free_slots(first))?;
         Ok(link)
@@ -278,7 +279,7 @@ impl Link {
     fn free_slots(&self, first: usize) -> io::Result<()> {
         self.pair.post_receives(|index| {
             let slot = first + index;
-            (self.id.receiving(slot), slot * NOTE_SLOT_BYTES)
+            (self.id.receiving(slot), slot * CONTROL_SLOT_BYTES)
         })
     }
 
@@ -332,11 +333,12 @@ impl Link {
         self.stage = Stage::Open;
     }
 
-    /// Takes no more writes. The adapter reports the end of a last note, so the link becomes empty.
+    /// Takes no more writes. The adapter reports the end of a last control message, so the link becomes
+    /// empty.
     pub(crate) fn close(&mut self) {
         self.stage = Stage::Closing;
         if !self.is_empty() {
-            self.push_note(NoteKind::Counters);
+            self.push_control(ControlKind::Counters);
         }
     }
 
@@ -367,7 +369,7 @@ pub(crate) mod rogue {
     //! What a peer does that breaks the rules. No counter includes these requests.
 
     use super::*;
-    use crate::note::{NOTE_BYTES, Note};
+    use crate::control::{CONTROL_BYTES, ControlMessage};
     use crate::work::RemoteKey;
 
     /// The id of these requests.
@@ -380,19 +382,19 @@ pub(crate) mod rogue {
             Some(RemoteKey { address, rkey })
         }
 
-        /// Sends bytes as a note. They leave from the end of the staging area.
-        pub(crate) fn send_uncounted(&mut self, note: &[u8; NOTE_BYTES]) {
-            let offset = STAGING_OFFSET + STAGING_BYTES - NOTE_SLOT_BYTES;
-            self.pair.buffers().put(offset, note);
-            self.pair.add_note(offset);
+        /// Sends bytes as a control message. They leave from the end of the staging area.
+        pub(crate) fn send_uncounted(&mut self, control: &[u8; CONTROL_BYTES]) {
+            let offset = STAGING_OFFSET + STAGING_BYTES - CONTROL_SLOT_BYTES;
+            self.pair.buffers().put(offset, control);
+            self.pair.add_control(offset);
             self.pair.post(REQUEST_ID).unwrap();
         }
 
-        /// Sends a valid note.
-        pub(crate) fn send_uncounted_note(&mut self) {
+        /// Sends a valid control message.
+        pub(crate) fn send_uncounted_control(&mut self) {
             let Counts { reported_taken: taken, signalled, peer_placed: placed, .. } = self.counts;
             self.send_uncounted(
-                &Note { kind: NoteKind::Counters, taken, signalled, placed }.encode(),
+                &ControlMessage { kind: ControlKind::Counters, taken, signalled, placed }.encode(),
             );
         }
 

@@ -5,11 +5,11 @@
 //! 1. The side that dialled tells the other where its end of the RDMA connection is. The other side
 //!    connects, and answers with its own end.
 //! 2. The side that dialled connects, too. It writes its *first word* into the other's memory over RDMA, then
-//!    full packets, and then sends a note. When that note has arrived, the other side does the same. So no
-//!    packet goes to an end that is not connected, which would drop it.
-//! 3. The side that was dialled reports when the word and the note of the other side have arrived.
+//!    full packets, and then sends a control message. When that control message has arrived, the other side
+//!    does the same. So no packet goes to an end that is not connected, which would drop it.
+//! 3. The side that was dialled reports when the word and the control message of the other side have arrived.
 //! 4. The side that dialled decides, once it has that report, and has itself received the other side's word
-//!    and note.
+//!    and control message.
 //!
 //! So the two ends always agree.
 
@@ -87,7 +87,7 @@ pub(crate) enum Message {
     NoMemory,
     /// The sender takes part in another trial, or pauses after a successful one.
     Busy,
-    /// The receiver's word and note have arrived at the sender.
+    /// The receiver's word and control message have arrived at the sender.
     Arrived,
     /// The decision of the side that dialled.
     Decided(Decision),

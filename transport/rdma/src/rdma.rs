@@ -1,7 +1,7 @@
 //! The transport over RDMA and TCP.
 //!
-//! A *link* is the RDMA connection of a lane. A *note* is a short message between the two ends of a link. A
-//! *trial* finds out whether a lane over TCP could use RDMA by now.
+//! A *link* is the RDMA connection of a lane. A *control message* is a short message between the two ends of
+//! a link. A *trial* finds out whether a lane over TCP could use RDMA by now.
 //!
 //! This file has the state of the transport, and ends lanes. The modules below it decide whether a lane uses
 //! RDMA (`negotiation`), try RDMA again later (`trial`), handle what links report (`links`), queue writes

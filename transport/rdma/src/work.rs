@@ -12,8 +12,8 @@ pub(crate) struct RemoteKey {
 /// Names a link in the ids of its work requests. Links share a completion queue, which may still have reports
 /// of a link that is gone.
 ///
-/// From its lowest bit on, an id has 16 bits for the slot of a note, 16 for the slot of the lane, and 32 for
-/// the number of the link.
+/// From its lowest bit on, an id has 16 bits for the slot of a control message, 16 for the slot of the lane,
+/// and 32 for the number of the link.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct LinkId(u64);
 
@@ -49,7 +49,7 @@ impl Finished {
         LinkId(self.id >> 16 << 16)
     }
 
-    pub(crate) const fn note_slot(self) -> usize {
+    pub(crate) const fn control_slot(self) -> usize {
         self.id as u16 as usize
     }
 }
@@ -60,7 +60,7 @@ pub(crate) enum Outcome {
     /// The peer's adapter has got this request, and all before it.
     Sent,
     /// This many bytes have arrived in a slot.
-    Note {
+    Control {
         len: u32,
     },
     /// A write of the peer is in place, and has carried this number. It has used up a slot, too.

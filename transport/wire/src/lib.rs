@@ -51,7 +51,7 @@ pub use record::{
 pub use refused::Refused;
 pub use retention::Retention;
 pub use state::{
-    Clue, Landing, ObjectKey, Outline, ShortBase, StateReply, StateRequest, StateView, StoredCell,
-    StoredItem, ValueSource,
+    BackupSnapshot, Clue, Landing, ObjectKey, Outline, ShortBase, StateReply, StateRequest,
+    StoredCell, StoredItem, ValueSource,
 };
 pub use version::Versions;

@@ -3,7 +3,7 @@
 //! A payload has the full names of the objects and instances that it is about. Two names may have the same
 //! tag, so a reader that finds a record through a tag also compares the names.
 
-mod question;
+mod argument_hash;
 mod terms;
 mod writes;
 
@@ -16,7 +16,7 @@ use crate::{
     DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
     tag,
 };
-pub use question::Question;
+pub use argument_hash::ArgumentHash;
 pub use terms::{Role, Terms};
 use writes::{find_write, put_writes, take_writes};
 
@@ -135,7 +135,7 @@ fn skim(payload: &[u8]) -> Result<(InstanceId, Option<SkimmedInit>, Body), Decod
 fn skim_head(reader: &mut Reader<'_>) -> Result<(InstanceId, Option<SkimmedInit>), DecodeError> {
     let (instance, _run) = (reader.instance()?, reader.run()?);
     let root = reader.option(|reader| Init::decode(reader).map(|init| init.skimmed()))?;
-    Question::decode(reader).map(|_| (instance, root))
+    ArgumentHash::decode(reader).map(|_| (instance, root))
 }
 
 /// Like [`Entry::written_value`], for a payload. This does not parse the other writes of a long record.
@@ -463,7 +463,7 @@ pub struct Entry {
     /// Init, too, and a Finish may repeat the Init.
     pub init: Option<Init>,
     /// What the function has asked for, if the record is a step whose body does not show that.
-    pub question: Option<Question>,
+    pub argument_hash: Option<ArgumentHash>,
     /// What the record says.
     pub body: Body,
 }
@@ -932,8 +932,8 @@ impl Entry {
         let mut out = Writer(&mut bytes);
         out.u128(self.instance.0).u128(self.run.0);
         out.option(self.init.as_ref(), |out, init| init.encode(out));
-        if let Some(question) = self.question {
-            question.encode(&mut out);
+        if let Some(argument_hash) = self.argument_hash {
+            argument_hash.encode(&mut out);
         }
         self.body.encode(&mut out);
         bytes
@@ -954,7 +954,7 @@ impl Entry {
             instance: reader.instance()?,
             run: reader.run()?,
             init: reader.option(Init::decode)?,
-            question: Question::decode(&mut reader)?,
+            argument_hash: ArgumentHash::decode(&mut reader)?,
             body: Body::decode(&mut reader)?,
         };
         reader.finish()?;

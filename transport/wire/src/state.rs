@@ -233,11 +233,12 @@ pub enum StateRequest<'a> {
         /// The node answers only if it has folded the log up to here.
         min_folded: SeqNum,
     },
-    /// Asks the node to keep a *view* of its state: a copy as of one moment. The node takes the view once its
-    /// log has reached `from`, or a little later if the log does not grow. After that, a [`Self::Scan`] on
-    /// this lane reads the view. Only backups ask for this. The answer is [`StateReply::View`].
-    View {
-        /// The position that the node's log should have reached when the view is taken.
+    /// Asks the node to keep a *snapshot* of its state: a copy as of one moment. The node takes the snapshot
+    /// once its log has reached `from`, or a little later if the log does not grow. After that, a
+    /// [`Self::Scan`] on this lane reads the snapshot. Only backups ask for this. The answer is
+    /// [`StateReply::Snapshot`].
+    Snapshot {
+        /// The position that the node's log should have reached when the snapshot is taken.
         from: SeqNum,
     },
     /// Asks for the cells, stored values and binaries in a range of keys that a member has missed. The answer
@@ -261,22 +262,22 @@ pub enum Outline<'a> {
     Whole(&'a [u8]),
 }
 
-/// A view of the state that a node keeps for a backup.
+/// A snapshot of the state that a node keeps for a backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct StateView {
+pub struct BackupSnapshot {
     /// The epoch that the node was in.
     pub epoch: Epoch,
-    /// The end of the node's log when it took the view. The view has every write that the node had accepted
-    /// by then, and no later one.
+    /// The end of the node's log when it took the snapshot. The snapshot has every write that the node had
+    /// accepted by then, and no later one.
     pub end: SeqNum,
-    /// No node that made a write in the view had seen the log beyond this position.
+    /// No node that made a write in the snapshot had seen the log beyond this position.
     pub latest: SeqNum,
     /// The node's log began after this position.
     pub start: SeqNum,
     /// The first epoch of the node's log, with the position where it begins. This is the epoch of the record
     /// at `start`.
     pub begins: EpochStart,
-    /// The log was folded into the view up to here.
+    /// The log was folded into the snapshot up to here.
     pub folded: SeqNum,
 }
 
@@ -381,8 +382,8 @@ pub enum StateReply<'a> {
         /// No node that wrote one of the entries had seen the log beyond this position.
         latest: SeqNum,
     },
-    /// The node has taken a view of its state, and keeps it as long as this lane exists.
-    View(StateView),
+    /// The node has taken a snapshot of its state, and keeps it as long as this lane exists.
+    Snapshot(BackupSnapshot),
     /// The node no longer has the object as it was at the cursor. If the request was the write of a cell, the
     /// node refuses it, because the root that writes has ended.
     TooOld,
@@ -475,7 +476,7 @@ impl<'a> ValueSource<'a> {
     }
 }
 
-impl StateView {
+impl BackupSnapshot {
     fn encode(&self, out: &mut Writer<'_>) {
         out.epoch(self.epoch).seq(self.end).seq(self.latest).seq(self.start);
         out.epoch(self.begins.epoch).seq(self.begins.first).seq(self.folded);
@@ -632,7 +633,7 @@ impl<'a> StateRequest<'a> {
                     out.u128(after.0);
                 });
             }
-            Self::View { from } => drop(out.u8(11).seq(from)),
+            Self::Snapshot { from } => drop(out.u8(11).seq(from)),
             Self::Compare { after, upto, outline } => {
                 outline.encode(out.u8(16).bytes(after).bytes(upto));
             }
@@ -693,7 +694,7 @@ impl<'a> StateRequest<'a> {
                 count: reader.u32()?,
                 min_folded: reader.seq()?,
             },
-            11 => Self::View { from: reader.seq()? },
+            11 => Self::Snapshot { from: reader.seq()? },
             16 => Self::Compare {
                 after: reader.bytes(STORED_KEY_MAX_BYTES)?,
                 upto: reader.bytes(STORED_KEY_MAX_BYTES)?,
@@ -799,7 +800,7 @@ impl<'a> StateReply<'a> {
             Self::Hole { first, last, clue, folded } => {
                 clue.encode(out.u8(18).seq(*folded).bytes(first).bytes(last));
             }
-            Self::View(view) => view.encode(out.u8(10)),
+            Self::Snapshot(snapshot) => snapshot.encode(out.u8(10)),
             Self::Page { items, end, folded } => {
                 put_page(out.u8(8).u8(u8::from(*end)).seq(*folded), items);
             }
@@ -847,7 +848,7 @@ impl<'a> StateReply<'a> {
                 latest: reader.seq()?,
                 items: take_page(reader)?,
             },
-            10 => Self::View(StateView::decode(reader)?),
+            10 => Self::Snapshot(BackupSnapshot::decode(reader)?),
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

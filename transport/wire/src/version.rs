@@ -8,7 +8,7 @@
 //!
 //! | version | new in it |
 //! |---|---|
-//! | 13 | an Init may say [how long its result is kept](crate::payload::KeptFor); the plan of a schedule may keep the guard of an adoption; a [seed](crate::payload::Seed) may have replays of one version compared, by [questions](crate::payload::Question) and journals; a function that does not wait is told of a cancel; a write is checked against its call's read; the last SQL step of each database is kept; a commit may go beyond the [narrow](crate::limits::narrow) limits; one request reads many bases; a table may have a [feed](crate::feed) |
+//! | 13 | an Init may say [how long its result is kept](crate::payload::KeptFor); the plan of a schedule may keep the guard of an adoption; a [seed](crate::payload::Seed) may have replays of one version compared, by [argument hashes](crate::payload::ArgumentHash) and journals; a function that does not wait is told of a cancel; a write is checked against its call's read; the last SQL step of each database is kept; a commit may go beyond the [narrow](crate::limits::narrow) limits; one request reads many bases; a table may have a [feed](crate::feed) |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Stored data of all earlier versions is still read.

@@ -261,8 +261,8 @@ fn state_samples() -> Vec<Message<'static>> {
         state(StateRequest::Scan { after: b"", offset: 0 }),
         state(StateRequest::List { after: ObjectKey { table: "t", key: b"k" }, bases: true }),
         state(StateRequest::Scan { after: b"c\0\x01tk", offset: 300_000 }),
-        state(StateRequest::View { from: SeqNum(12) }),
-        answer(StateReply::View(StateView {
+        state(StateRequest::Snapshot { from: SeqNum(12) }),
+        answer(StateReply::Snapshot(BackupSnapshot {
             epoch: Epoch(4),
             end: SeqNum(12),
             latest: SeqNum(11),

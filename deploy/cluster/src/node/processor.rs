@@ -9,7 +9,7 @@ use std::str::FromStr;
 use std::sync::OnceLock;
 
 use anyhow::Context as _;
-use halfmoon_meta::notes::{self, Host};
+use halfmoon_meta::node_info::{self, Host};
 use halfmoon_meta::{MetaStore, machine};
 use halfmoon_reactor::pinning;
 
@@ -59,8 +59,9 @@ impl Processor {
         let (processor, claim) = match self {
             Self::Number(processor) => (processor, Claim::of(processor)),
             Self::Auto => {
-                // Nodes in other containers do not see a claim, but note their cores. A note may be outdated.
-                let noted = notes::list::<Host>(meta).unwrap_or_default();
+                // Nodes in other containers do not see a claim, but note their cores. A node info may be
+                // outdated.
+                let noted = node_info::list::<Host>(meta).unwrap_or_default();
                 let mut candidates = candidates(address);
                 candidates.sort_by_cached_key(|processor| {
                     let core = Some((machine::id(), core_of(*processor)));

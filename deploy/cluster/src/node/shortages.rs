@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use halfmoon_meta::notes::{Host, Writer};
+use halfmoon_meta::node_info::{Host, Writer};
 use halfmoon_meta::{MetaStore, machine};
 use halfmoon_wire::{NodeId, Role};
 use rustix::io::Errno;

@@ -173,10 +173,10 @@ impl<D: Directory> Session<D> {
 
     /// Reads the watermarks that storage nodes have written.
     pub(super) fn read_watermarks(&mut self) {
-        let mut view = self.core.view.borrow_mut();
+        let mut applied_log = self.core.applied_log.borrow_mut();
         for storage in &mut self.storage {
             if let Some((epoch, seq)) = storage.new_watermark() {
-                view.watermark(epoch, storage.node, seq);
+                applied_log.watermark(epoch, storage.node, seq);
             }
         }
     }
@@ -190,14 +190,14 @@ impl<D: Directory> Session<D> {
 
         let before = core.applied();
         let progress = {
-            let mut view = core.view.borrow_mut();
-            core.arrivals.borrow_mut().note(view.next_needed(), core.executor.now_ns());
+            let mut applied_log = core.applied_log.borrow_mut();
+            core.arrivals.borrow_mut().note(applied_log.next_needed(), core.executor.now_ns());
             let mut submissions = core.submissions.borrow_mut();
-            let progress = view.apply(APPLY_PER_TURN, |record| submissions.applied(record));
-            if view.is_open() {
+            let progress = applied_log.apply(APPLY_PER_TURN, |record| submissions.applied(record));
+            if applied_log.is_open() {
                 submissions.opened();
             }
-            submissions.settle(view.applied(), view.safe_point());
+            submissions.settle(applied_log.applied(), applied_log.safe_point());
             progress
         };
 
@@ -211,7 +211,7 @@ impl<D: Directory> Session<D> {
             core.applied_alarms.borrow_mut().fire(applied.0);
         }
 
-        core.view.borrow_mut().trim_cache();
+        core.applied_log.borrow_mut().trim_cache();
         match progress {
             Ok(progress) => progress.more,
             Err(error) => {
@@ -225,7 +225,8 @@ impl<D: Directory> Session<D> {
     /// Passes new records on to the engines that follow this one. Returns whether there were any.
     #[inline(always)]
     pub(super) fn forward<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) -> bool {
-        self.followers.are_any() && self.followers.forward(&self.core.view.borrow(), endpoint)
+        self.followers.are_any()
+            && self.followers.forward(&self.core.applied_log.borrow(), endpoint)
     }
 
     /// Sends what waits: appends in order, then the messages to each peer.
@@ -287,9 +288,9 @@ impl<D: Directory> Session<D> {
     fn notify_observers(&self, before: SeqNum) {
         let mut observers = std::mem::take(&mut *self.core.observers.borrow_mut());
         if !observers.is_empty() {
-            let view = self.core.view.borrow();
-            for seq in before.0 + 1..=view.applied().0 {
-                if let Some(record) = view.record(SeqNum(seq)) {
+            let applied_log = self.core.applied_log.borrow();
+            for seq in before.0 + 1..=applied_log.applied().0 {
+                if let Some(record) = applied_log.record(SeqNum(seq)) {
                     observers.iter_mut().for_each(|observer| observer(record));
                 }
             }
@@ -349,7 +350,7 @@ impl<D: Directory> Session<D> {
     fn report(&mut self) {
         let now_ns = self.core.executor.now_ns();
         let Some(times) = self.report_times.as_mut() else { return };
-        let applied_bytes = self.core.view.borrow().applied_bytes();
+        let applied_bytes = self.core.applied_log.borrow().applied_bytes();
         let is_due = now_ns >= times.next_ns || applied_bytes >= times.next_bytes;
         if !is_due || self.role != Role::Engine {
             return;

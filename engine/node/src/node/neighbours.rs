@@ -1,4 +1,4 @@
-//! Exchanges notes with the other engines, in the metadata store: which processors each one uses, which
+//! Exchanges node infos with the other engines, in the metadata store: which processors each one uses, which
 //! programs start there, and which roots it offers. A thread of its own asks the store.
 
 use std::io;
@@ -7,15 +7,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use halfmoon_meta::notes::{self, Note, Writer};
+use halfmoon_meta::node_info::{self, NodeInfo, Writer};
 use halfmoon_meta::{MetaStore, machine};
 use halfmoon_transport::Wake;
 use halfmoon_wire::{NodeId, Role};
-use halfmoon_workers::blame::Starts;
+use halfmoon_workers::probes::Starts;
 use halfmoon_workers::workers::Workers;
 use serde::{Deserialize, Serialize};
 
-/// The pause between two looks at the others' notes.
+/// The pause between two looks at the others' node infos.
 const LOOK_EVERY: Duration = Duration::from_secs(3);
 /// The same while this engine waits for answers, and after its start, when others may start, too.
 const LOOK_SOON: Duration = Duration::from_millis(400);
@@ -24,13 +24,13 @@ const SOON_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct EngineNote {
+struct EngineInfo {
     /// Engines that have the same text here share their processors.
     processors: String,
     starts: Starts,
 }
 
-impl Note for EngineNote {
+impl NodeInfo for EngineInfo {
     const PREFIX: &str = "engines/";
 }
 
@@ -80,10 +80,10 @@ fn run(
     said: &Receiver<Starts>,
     tell: impl Fn((usize, Vec<(NodeId, Starts)>)),
 ) {
-    let mut own = EngineNote { processors: machine::processors_id(), starts: Starts::default() };
+    let mut own = EngineInfo { processors: machine::processors_id(), starts: Starts::default() };
     let (mut writer, mut soon_until) = (Writer::new(Role::Engine, me), Instant::now() + SOON_FOR);
     loop {
-        match writer.keep(meta, own.clone()).and_then(|()| notes::list::<EngineNote>(meta)) {
+        match writer.keep(meta, own.clone()).and_then(|()| node_info::list::<EngineInfo>(meta)) {
             Ok(mut all) => {
                 if all.extract_if(.., |(_, node, _)| *node == me).count() == 0 {
                     writer.forget();
@@ -91,12 +91,12 @@ fn run(
                 let sharing = all.iter().filter(|(.., it)| it.processors == own.processors).count();
                 tell((sharing, all.into_iter().map(|(_, node, it)| (node, it.starts)).collect()));
             }
-            Err(error) => tracing::debug!(%error, "cannot exchange notes with other engines"),
+            Err(error) => tracing::debug!(%error, "cannot exchange node infos with other engines"),
         }
 
         match said.recv_timeout(if Instant::now() < soon_until { LOOK_SOON } else { LOOK_EVERY }) {
             Ok(starts) => {
-                if starts.has_questions() {
+                if starts.has_probes() {
                     soon_until = Instant::now() + SOON_FOR;
                 }
                 own.starts = starts;

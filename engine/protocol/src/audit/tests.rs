@@ -37,7 +37,7 @@ fn init() -> Init {
 
 /// A record of an instance of the root's tree.
 fn entry(instance: InstanceId, body: Body) -> Entry {
-    Entry { instance, run: ids::run_of(&init()), init: None, question: None, body }
+    Entry { instance, run: ids::run_of(&init()), init: None, argument_hash: None, body }
 }
 
 /// The first record of the root.

@@ -50,7 +50,7 @@ fn a_step_of_another_instance_under_the_same_tag_is_a_fault() {
         instance: root_id(7),
         run: RunId(1),
         init: None,
-        question: None,
+        argument_hash: None,
         body: Body::Fence,
     };
     plant(&stage, tag::step(root_id(0)), other.encode());
@@ -72,7 +72,8 @@ fn a_write_of_another_object_under_the_same_tag_is_passed_over() {
     let other = Object { table: "another".into(), key: (*b"k").into() };
     let value = Some(Stored::Inline(vec![9, 9, 9, 9]));
     let body = Body::Write { object: other, value };
-    let entry = Entry { instance: root_id(7), run: RunId(1), init: None, question: None, body };
+    let entry =
+        Entry { instance: root_id(7), run: RunId(1), init: None, argument_hash: None, body };
     plant(&stage, tag::object("a", b"k"), entry.encode());
 
     while step(&stage, 1) {}
@@ -104,7 +105,7 @@ fn a_record_that_gets_the_place_of_a_trimmed_step_is_not_replayed() {
             instance: root_id(0),
             run: RunId(1),
             init: None,
-            question: None,
+            argument_hash: None,
             body: Body::Fence,
         };
         plant(&stage, steps, later.encode());

@@ -173,7 +173,7 @@ impl Engine<'_> {
     async fn append(&self, tag: Tag) -> Done<()> {
         let body = Body::Change { writes: Vec::new() };
         let entry =
-            Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
+            Entry { instance: InstanceId(0), run: RunId(0), init: None, argument_hash: None, body };
         let append = Append::of(&entry, vec![tag], Vec::new(), SeqNum::MAX);
         self.mock.append(append).await.map(drop).map_err(Stop::Ops)
     }

@@ -60,29 +60,13 @@ pub(super) async fn commit<O: Ops>(
         let Some(of_writes) = conditions_of_writes(attempt, frame, run).await? else {
             return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         };
-        let waits =
-            has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
-        let is_hopeless = waits && run.is_first && has_rivals(attempt, frame);
-        if is_hopeless || waits && has_changed_in_turn(attempt, frame).await? {
+        let Some(writes) = prepare_writes(attempt, frame, run).await? else {
             return Ok(lose(attempt, frame, run, SeqNum::ZERO));
-        }
-        give_way(attempt, frame).await;
-        let plan = writes::plan(attempt, frame).await?;
-        let must_reserve = plan.has_puts() && frame.reads() > 0 && !waits; // T9
-        if must_reserve
-            && !halfmoon_wire::broken!(RivalsStore)
-            && has_changed_in_turn(attempt, frame).await?
-        {
-            return Ok(lose(attempt, frame, run, SeqNum::ZERO));
-        }
-
-        give_way(attempt, frame).await;
-        let writes = plan.store(attempt, frame).await?;
-        give_way(attempt, frame).await;
+        };
         match append(attempt, frame, run, writes, of_writes).await? {
             Logged::Step(step) => {
                 if frame.predecessors().is_some() && !broken!(CheckpointAtCursor) {
-                    attempt.move_reads_after(run.cursor_moves, step.seq.prev()); // J4
+                    attempt.move_reads_after(run.cursor_moves, step.seq.prev()); // PC4
                 }
                 return Ok(Commit::Committed);
             }
@@ -96,6 +80,33 @@ pub(super) async fn commit<O: Ops>(
             }
         }
     }
+}
+
+/// Waits for the reservation if that is needed, and stores the large values. `None`: the run is lost.
+async fn prepare_writes<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+    run: Run,
+) -> ProtocolResult<Option<Writes>, O> {
+    let waits = has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
+    let is_hopeless = waits && run.is_first && has_rivals(attempt, frame);
+    if is_hopeless || waits && has_changed_in_turn(attempt, frame).await? {
+        return Ok(None);
+    }
+    give_way(attempt, frame).await;
+    let plan = writes::plan(attempt, frame).await?;
+    let must_reserve = plan.has_puts() && frame.reads() > 0 && !waits; // T9
+    if must_reserve
+        && !halfmoon_wire::broken!(RivalsStore)
+        && has_changed_in_turn(attempt, frame).await?
+    {
+        return Ok(None);
+    }
+
+    give_way(attempt, frame).await;
+    let writes = plan.store(attempt, frame).await?;
+    give_way(attempt, frame).await;
+    Ok(Some(writes))
 }
 
 /// Lets the engine serve other calls, if the last pass over the objects of a run may have taken long.
@@ -120,9 +131,9 @@ async fn conditions_of_writes<O: Ops>(
         let Some(read) = attempt.last_read(used.tag) else { continue };
         match attempt.condition_of_write(object, read).await? {
             Some(condition) => conditions.push(condition),
-            None if frame.predecessors().is_some() => return Ok(None), // J7
+            None if frame.predecessors().is_some() => return Ok(None), // PC7
             None => {
-                attempt.question = None;
+                attempt.argument_hash = None;
                 let changed = checked::after_change(attempt, object, read, Some(run.transaction));
                 // The next attempt is refused before it runs the body, as every later one is.
                 let is_logged = matches!(Box::pin(changed).await?, Logged::Step(_));
@@ -133,7 +144,7 @@ async fn conditions_of_writes<O: Ops>(
     Ok(Some(conditions))
 }
 
-/// Whether a run has read the same as that of a recorded commit (T1, J4).
+/// Whether a run has read the same as that of a recorded commit (T1, PC4).
 fn repeats<V>(frame: &Frame<V>, cursor: SeqNum, followed: Option<Followed>) -> bool {
     match frame.sight {
         _ if broken!(CommitCursorIgnored) => true,
@@ -154,14 +165,14 @@ fn leaves_no_record<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, run: 
     !frame.has_writes() && is_first && !is_wide && !follows_log_free_write
 }
 
-/// Whether the commit has conditions, by the rules T6 and J3.
+/// Whether the commit has conditions, by the rules T6 and PC3.
 fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
     let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncheckedReadOnly);
     let follows_commits = frame.predecessors().is_some() && !broken!(FollowingReaderUnchecked);
     frame.has_writes() || follows_log_free_write || follows_commits
 }
 
-/// Whether other transactions have reserved an object, or have a pending write of it (J8).
+/// Whether other transactions have reserved an object, or have a pending write of it (PC8).
 pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, tag: Tag, access: Access) -> bool {
     let is_reserved = |it: &O::Reservation| it.is_contended(tag, access);
     attempt.reservation.as_ref().is_some_and(is_reserved)
@@ -266,7 +277,7 @@ async fn append<O: Ops>(
         let listing = local.filter(|_| is_accepted);
         let listing = listing.map(|it| Listing::new(ops.pending(), it, premises, writes, now_ns));
         if listing.is_some() {
-            reservation.hand_on(); // J8
+            reservation.hand_on(); // PC8
         }
         answer.await
     });

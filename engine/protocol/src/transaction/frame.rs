@@ -29,7 +29,7 @@ pub struct Frame<V> {
     /// The position in the log at which the run has begun.
     pub(crate) cursor: SeqNum,
     pub(crate) sight: Sight,
-    /// The body is told no earlier time than this, in ns since 1970 (J5).
+    /// The body is told no earlier time than this, in ns since 1970 (PC5).
     pub(crate) earliest_now_ns: u64,
     /// Whether it was told that time, because the log has only earlier ones.
     pub(crate) is_ahead_of_log: bool,
@@ -60,9 +60,9 @@ struct Sums {
 pub(crate) enum Sight {
     /// The log at the cursor.
     Log,
-    /// The same, and then these commits (J2).
+    /// The same, and then these commits (PC2).
     Following(Predecessors),
-    /// The log just before this position. The commit there has followed others (J4).
+    /// The log just before this position. The commit there has followed others (PC4).
     Replay(SeqNum),
 }
 
@@ -356,7 +356,7 @@ async fn read_unwritten<O: Ops>(
         Some(Some(Stored::Inline(bytes))) => Some(attempt.ops.value(bytes)),
         Some(Some(stored)) => Some(Box::pin(attempt.load(&object, &stored)).await?),
     };
-    // The commit corrects the position (J4).
+    // The commit corrects the position (PC4).
     attempt.note_read(object, at);
     Ok(value)
 }

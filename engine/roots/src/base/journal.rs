@@ -26,7 +26,8 @@
 //!   before the choice makes no further start.
 //! - J10. The journals of earlier releases have no starts. If another version replays them, each
 //!   input counts as different, until a person accepts it.
-//! - J11. Beside its entries, a journal keeps the [questions] of its side effects, transactions and writes.
+//! - J11. Beside its entries, a journal keeps the [argument hashes](argument_hashes) of its side effects,
+//!   transactions and writes.
 //! - J12. An attempt that ends at the refusal of a name which is not declared leaves no entry for that. The
 //!   same version gets the refusal again, and a mended one must not.
 //! - J13. The entry that stops a function says whether it had failed at a result that it could not read. It
@@ -41,9 +42,9 @@
 //! - J18. If an instance reads anew, no attempt has acted on the answers in its last stretch. They are
 //!   forgotten, with the callees that it has begun there.
 
+mod argument_hashes;
 mod handover;
 mod kept;
-mod questions;
 mod recorder;
 mod starts;
 #[cfg(test)]
@@ -58,9 +59,9 @@ use halfmoon_wire::payload::FENCE_IN_WORDS;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
+pub(crate) use argument_hashes::Asking;
 pub(crate) use handover::Extent;
 pub(crate) use kept::{CallResult, Journals, LastLooks, Pin, Slot, Undos};
-pub(crate) use questions::Asking;
 pub(crate) use recorder::{Copied, Recorder, Replay};
 pub(crate) use starts::{Difference, Start, Way};
 
@@ -160,8 +161,8 @@ impl Kind {
         }
     }
 
-    /// Whether such an operation may have a question (J11).
-    const fn has_question(self) -> bool {
+    /// Whether such an operation may have an argument hash (J11).
+    const fn has_argument_hash(self) -> bool {
         matches!(self, Self::SideEffect | Self::End)
     }
 

@@ -105,7 +105,7 @@ async fn try_one(
     drop(look);
 
     let names_count = program.get(&image.init.function).is_some_and(|it| !it.spec.interpreted);
-    let uncompared = journals.lack_questions(names_count) || journals.lack_starts();
+    let uncompared = journals.lack_argument_hashes(names_count) || journals.lack_starts();
     let trial = Box::pin(Trial::run(calls, program, &image, journals));
     let differs = match base.executor.timeout_at(base.now_ns() + TRIAL_WITHIN_NS, trial).await {
         Ok(Ok(())) => None,

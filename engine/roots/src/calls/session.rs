@@ -455,7 +455,7 @@ impl Session {
         let lost = match served {
             Ok(finished) => match self.conclude(finished).await {
                 Ok(result) => {
-                    self.put_question_of_end();
+                    self.put_argument_hash_of_end();
                     let Self { attempt, worker, .. } = self;
                     // The worker is free for the next invocation while the end is logged.
                     drop(worker);
@@ -528,7 +528,7 @@ impl Session {
     /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
     fn note_answered(&mut self, is_progress: bool, own_steps: u32) {
         (self.next_limits, self.next_key, self.error_of_wait) = (StepLimits::NONE, None, None);
-        self.attempt.set_question(None, false);
+        self.attempt.set_argument_hash(None, false);
         self.value_digest = None;
         if self.begun_effect.is_none() {
             self.asking.forget_subject();

@@ -413,7 +413,8 @@ fn the_end_of_a_call_whose_key_has_expired_answers_no_later_call() {
         point,
         writes: Vec::new(),
     };
-    let finish = Entry { instance: id, run: RunId(1), init: None, question: None, body }.encode();
+    let finish =
+        Entry { instance: id, run: RunId(1), init: None, argument_hash: None, body }.encode();
     let prepare = |log: &mut SharedLog| {
         log.open();
         for payload in [&[][..], &finish] {
@@ -447,7 +448,7 @@ pub(super) fn an_invocation_whose_snapshot_is_trimmed_starts_over() {
         instance: InstanceId(u128::MAX),
         run: RunId(1),
         init: None,
-        question: None,
+        argument_hash: None,
         body: Body::Write { object, value: Some(Stored::Inline(b"1".to_vec())) },
     };
     let shared_host = Rc::clone(&host) as Rc<dyn Host>;

@@ -57,7 +57,8 @@ impl TestEngine {
 #[test]
 fn force_ends_a_call_whatever_its_stream_has() {
     let step_of = |instance| {
-        Entry { instance, run: RunId(7), init: None, question: None, body: Body::Rival }.encode()
+        Entry { instance, run: RunId(7), init: None, argument_hash: None, body: Body::Rival }
+            .encode()
     };
     for kind in ["a second Init", "a foreign step", "nonsense"] {
         let provider = Provider::slow();
@@ -114,7 +115,7 @@ fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_g
         let (tags, body) =
             ([image.tag(), tag::waits()], Body::Change { writes: vec![(image, Some(nonsense))] });
         let damage =
-            Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body }
+            Entry { instance: InstanceId(0), run: RunId(0), init: None, argument_hash: None, body }
                 .encode();
         engine.world.log.borrow_mut().put(RecordKind::Data, Origin::default(), &tags, &damage);
         assert!(engine.end_or_parking(id).unwrap_err().contains("cancel --force"));

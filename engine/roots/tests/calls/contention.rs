@@ -199,8 +199,13 @@ fn a_failure_for_what_a_refused_commit_has_written_does_not_count() {
     // The refusal of the slow call's commit is known only once its cause is committed.
     let end = engine.end_of_log();
     engine.commit_up_to(end);
-    let cancel =
-        Entry { instance: slow.id, run: RunId(0), init: None, question: None, body: Body::Cancel };
+    let cancel = Entry {
+        instance: slow.id,
+        run: RunId(0),
+        init: None,
+        argument_hash: None,
+        body: Body::Cancel,
+    };
     let (horizon, tags, payload) = (SeqNum::MAX, &[tag::cancel(slow.id)], &cancel.encode());
     engine.inner.log().post(&AppendRequest { horizon, conditions: &[], tags, payload }).unwrap();
     slow.second_run.open();
@@ -261,7 +266,7 @@ fn the_status_names_a_function_while_one_of_its_calls_keeps_losing() {
         assert!(!is_named(&engine));
         let writes = vec![(object.clone(), Some(Stored::Inline(vec![lost + 1])))];
         let (instance, body) = (InstanceId(0), Body::Change { writes });
-        let write = Entry { instance, run: RunId(0), init: None, question: None, body };
+        let write = Entry { instance, run: RunId(0), init: None, argument_hash: None, body };
         engine.append_at(object.tag(), lost.into(), &write);
         gate.open();
     }

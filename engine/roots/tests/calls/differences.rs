@@ -313,7 +313,7 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         ("OwnValuesPass", || check(Cause::Failure, &["write"])),
         ("OwnInputsPass", || check(Cause::Sleep, &["call"])),
-        ("OwnQuestionsNotCarried", || check(Cause::Sleep, &["write"])),
+        ("OwnHashesNotCarried", || check(Cause::Sleep, &["write"])),
         ("EndedCalleesPass", || check(Cause::Takeover, &["call"])),
         ("NewSecretParks", what_follows_from_a_changed_secret_may_differ),
         ("OrderOfWritesCounts", the_writes_of_a_transaction_may_come_in_another_order),

@@ -272,7 +272,7 @@ fn an_heir_learns_from_the_log_how_a_call_was_begun() {
         engine.append_at(
             tag::resume(id),
             0,
-            &Entry { instance: id, run: RunId(0), init: None, question: None, body },
+            &Entry { instance: id, run: RunId(0), init: None, argument_hash: None, body },
         );
         let mut engine = engine.killed();
         mail.gate.open();

@@ -548,8 +548,13 @@ impl TestEngine {
     /// Puts a request to cancel a root into the log, as another engine does. This engine may not know the
     /// root yet.
     fn cancel_unseen(&mut self, id: InstanceId) {
-        let entry =
-            Entry { instance: id, run: RunId(0), init: None, question: None, body: Body::Cancel };
+        let entry = Entry {
+            instance: id,
+            run: RunId(0),
+            init: None,
+            argument_hash: None,
+            body: Body::Cancel,
+        };
         self.append_at(tag::cancel(id), 0, &entry);
     }
 

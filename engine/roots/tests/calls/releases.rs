@@ -262,7 +262,7 @@ fn payroll(does: &'static str, is_second: bool, gate: &Gate) -> Function {
 }
 
 #[test]
-fn an_heir_finds_the_questions_in_the_log() {
+fn an_heir_finds_the_argument_hashes_in_the_log() {
     for does in ["pay by a side effect", "pay in a transaction", "pay by an update"] {
         let gate = Gate::default();
         let mut engine = TestEngine::with_waits(app(false, payroll(does, false, &gate)));
@@ -453,7 +453,7 @@ fn each_planted_bug_is_found() {
         }
     }
     assert_found(&[
-        ("QuestionNotLogged", an_heir_finds_the_questions_in_the_log),
+        ("ArgumentHashNotLogged", an_heir_finds_the_argument_hashes_in_the_log),
         ("RoundSkipsQueue", a_loop_enters_its_new_queue_with_its_next_round),
         ("PrivateIsPublic", only_functions_and_operators_start_a_private_function),
     ]);

@@ -67,7 +67,8 @@ fn a_cancel_that_just_misses_the_end_of_a_round_reaches_a_later_one() {
     engine.world.sequencer().overloaded = usize::MAX;
     gate.open();
     engine.until("the end of the round", |engine| engine.world.sequencer().overloaded < usize::MAX);
-    let ask = Entry { instance: id, run: RunId(0), init: None, question: None, body: Body::Ask };
+    let ask =
+        Entry { instance: id, run: RunId(0), init: None, argument_hash: None, body: Body::Ask };
     let (origin, tags) = (Origin::default(), [tag::inbox(id)]);
     engine.world.log.borrow_mut().put(RecordKind::Data, origin, &tags, &ask.encode());
     engine.world.sequencer().overloaded = 0;

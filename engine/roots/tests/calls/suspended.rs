@@ -315,7 +315,7 @@ fn a_failed_root_with_a_rival_is_not_suspended() {
     engine.append_at(
         tag::rivals(run),
         0,
-        &Entry { instance: id, run, init: None, question: None, body: Body::Rival },
+        &Entry { instance: id, run, init: None, argument_hash: None, body: Body::Rival },
     );
 
     gate.open();

@@ -215,7 +215,8 @@ fn a_version_that_was_chosen_for_an_earlier_call_with_the_key_does_not_count() {
     let request = keyed("f", "key", b"");
     let body = Body::Resume { current: true, starts: None };
     let payload =
-        &Entry { instance: request.id, run: RunId(0), init: None, question: None, body }.encode();
+        &Entry { instance: request.id, run: RunId(0), init: None, argument_hash: None, body }
+            .encode();
     let tags = &[tag::resume(request.id)];
     let choice = AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags, payload };
     engine.inner.log().post(&choice).unwrap();
@@ -249,7 +250,8 @@ fn a_request_to_cancel_does_not_get_into_the_log_after_the_end_of_its_call() {
         point,
         writes: Vec::new(),
     };
-    let finish = Entry { instance: id, run: RunId(0), init: None, question: None, body }.encode();
+    let finish =
+        Entry { instance: id, run: RunId(0), init: None, argument_hash: None, body }.encode();
     let (kind, tags) = (halfmoon_wire::RecordKind::Data, [tag::step(id), tag::intent()]);
     engine.world.log.borrow_mut().put(kind, Default::default(), &tags, &finish);
 

@@ -157,7 +157,8 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
         queuing: None,
     };
     let run = halfmoon_protocol::ids::run_of(&init);
-    let entry = Entry { instance: root, run, init: Some(init), question: None, body: Body::Init };
+    let entry =
+        Entry { instance: root, run, init: Some(init), argument_hash: None, body: Body::Init };
     let origin = Origin { engine: HEIR.0, incarnation: HEIR.1, ..Origin::default() };
     let tags = [tag::step(root), tag::init(run), tag::intent()];
     engine.world.log.borrow_mut().put(RecordKind::Data, origin, &tags, &entry.encode());

@@ -1,5 +1,5 @@
-//! Paths of the settings that change while an engine runs. Each test runs with a view, and with Landlock
-//! alone.
+//! Paths of the settings that change while an engine runs. Each test runs with a root directory of its own,
+//! and with Landlock alone.
 
 use std::os::unix::fs::symlink;
 
@@ -21,12 +21,15 @@ struct Named {
 
 /// Runs a test for each way to protect files. The shell script `prepare` runs before the sandbox is made.
 fn on_each_host(test: &str, prepare: &str, named: &Named, check: impl Fn(&Host)) {
-    if is_skipped(test, &Sandbox::new(&Options::default()).unwrap(), &[Part::View, Part::Landlock])
-    {
+    if is_skipped(
+        test,
+        &Sandbox::new(&Options::default()).unwrap(),
+        &[Part::OwnRoot, Part::Landlock],
+    ) {
         return;
     }
 
-    for missing in [&[Part::OwnProcesses][..], &[Part::View, Part::User]] {
+    for missing in [&[Part::OwnProcesses][..], &[Part::OwnRoot, Part::User]] {
         let top = tempfile::tempdir().unwrap();
         change(top.path(), prepare);
         let full = |names: &[&str]| names.iter().map(|name| top.path().join(name)).collect();

@@ -82,7 +82,7 @@ impl Host for Workers {
 
     fn problems(&self) -> Vec<String> {
         let dying = self.deaths.borrow().problems(self.now.get());
-        self.blame.borrow().problems().chain(self.memory_problem()).chain(dying).collect()
+        self.probes.borrow().problems().chain(self.memory_problem()).chain(dying).collect()
     }
 
     fn exchange(&self, offers: Offers) -> Heard {
@@ -90,7 +90,7 @@ impl Host for Workers {
     }
 
     fn deployed(&self, binaries: &BTreeSet<Version>) {
-        self.blame.borrow_mut().note_deployed(binaries);
+        self.probes.borrow_mut().note_deployed(binaries);
         self.forget_start_errors(binaries);
         // A release that was refused for its slow start gets more time when it is repeated.
         if self.slow_starts.borrow().len() > binaries.len() + SLOW_STARTS_SPARE {

@@ -104,7 +104,7 @@ impl Workers {
         if let Some(process) = self.processes.borrow_mut().remove(&id) {
             self.withdrawn_regions.borrow_mut().extend(process.region);
             if !process.channel.is_greeted() {
-                self.blame.borrow_mut().note_start(process.version, false);
+                self.probes.borrow_mut().note_start(process.version, false);
             }
             if !process.is_killed {
                 let has_thread = !process.channel.lacks_thread(Slot::FIRST);

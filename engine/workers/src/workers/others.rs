@@ -1,4 +1,4 @@
-//! What the workers have to do with other engines: where a program [starts](crate::blame), and which roots
+//! What the workers have to do with other engines: where a program [starts](crate::probes), and which roots
 //! are [offered](halfmoon_host::offers).
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,7 +9,7 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{FunctionName, InstanceId, NodeId, broken};
 
 use super::Workers;
-use crate::blame::{Failure, Question, Starts, Verdict};
+use crate::probes::{Failure, StartProbe, Starts, Verdict};
 
 /// What this engine has last said and heard.
 #[derive(Default)]
@@ -25,35 +25,35 @@ pub(super) struct Others {
 impl Workers {
     /// What this engine tells the others.
     pub fn starts(&self) -> Starts {
-        let (blame, others) = (self.blame.borrow(), self.others.borrow());
+        let (probes, others) = (self.probes.borrow(), self.others.borrow());
         let Offers { offered, returned, is_away } = &others.offers;
         // One engine is named, because the attempts of several would disturb each other.
         let with_taker = |(root, version): &(InstanceId, Version)| {
-            let present = blame.starters(*version).iter().filter(|it| others.present.contains(it));
+            let present = probes.starters(*version).iter().filter(|it| others.present.contains(it));
             let index = root.0.checked_rem(present.clone().count() as u128)?;
             Some((root.0, present.clone().nth(usize::try_from(index).ok()?)?.0))
         };
 
-        let mut starts = blame.say();
+        let mut starts = probes.say();
         starts.offered = offered.iter().filter_map(with_taker).collect();
         starts.returned = returned.iter().map(|root| root.0).collect();
         (starts.is_away, starts.memory_mib) = (*is_away, self.memory.borrow().host_mib);
         starts
     }
 
-    /// Takes what all engines but `me` tell, and tries the programs that are in question.
+    /// Takes what all engines but `me` tell, and tries the programs that are in doubt.
     pub fn hear_of_starts(&self, me: NodeId, notes: &[(NodeId, Starts)]) {
-        let open = self.blame.borrow_mut().hear(notes, self.now.get());
-        for question in open {
+        let open = self.probes.borrow_mut().hear(notes, self.now.get());
+        for probe in open {
             // A further worker may not start, because the first one has a port or a lock.
-            if self.has_worker_of(question.version) && !broken!(RunningProgramDenied) {
-                self.blame.borrow_mut().answer(question.version, true);
+            if self.has_worker_of(probe.version) && !broken!(RunningProgramDenied) {
+                self.probes.borrow_mut().answer(probe.version, true);
             } else {
-                self.try_to_start(&question);
+                self.try_to_start(&probe);
             }
         }
-        let due = self.blame.borrow_mut().take_due(self.now.get());
-        due.iter().for_each(|question| self.try_to_start(question));
+        let due = self.probes.borrow_mut().take_due(self.now.get());
+        due.iter().for_each(|probe| self.try_to_start(probe));
 
         let mut others = self.others.borrow_mut();
         let offered = notes.iter().flat_map(|(_, it)| &it.offered).filter(|(_, to)| *to == me.0);
@@ -73,7 +73,7 @@ impl Workers {
         others.heard.clone()
     }
 
-    fn try_to_start(&self, Question { version, namespace, .. }: &Question) {
+    fn try_to_start(&self, StartProbe { version, namespace, .. }: &StartProbe) {
         let mut pool = self.pool.borrow_mut();
         if !pool.is_starting(*version) {
             pool.spawn(*version, namespace);
@@ -90,7 +90,7 @@ impl Workers {
     /// Refuses at once if a program is declined, and has no worker that could take the invocation.
     #[inline]
     pub(super) fn check_not_declined(&self, version: Version) -> Result<(), AcquireError> {
-        match self.blame.borrow_mut().decline(version, self.now.get()) {
+        match self.probes.borrow_mut().decline(version, self.now.get()) {
             Some(why) if !self.has_worker_of(version) => Err(AcquireError::Declined(why)),
             Some(_) | None => Ok(()),
         }
@@ -121,13 +121,15 @@ impl Workers {
         };
 
         let (id, now) = (RandomState::new().hash_one(version.0), self.now.get());
-        let mut blame = self.blame.borrow_mut();
-        match blame.judge(version, failure, id, now) {
+        let mut probes = self.probes.borrow_mut();
+        match probes.judge(version, failure, id, now) {
             Verdict::Nowhere => error,
             Verdict::Open => {
                 AcquireError::NoBinary(format!("{error}; other engines are trying it"))
             }
-            Verdict::Elsewhere => blame.decline(version, now).map_or(error, AcquireError::Declined),
+            Verdict::Elsewhere => {
+                probes.decline(version, now).map_or(error, AcquireError::Declined)
+            }
         }
     }
 }

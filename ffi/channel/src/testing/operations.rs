@@ -1,6 +1,6 @@
 //! Carries out the operations of functions, on the objects in memory.
 
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 use halfmoon_wire::{Refused, patch, scan};
 
 use super::read_set::conflict;
@@ -71,12 +71,15 @@ impl Asked {
         let without_value = operation.clone().map(
             |name| name,
             |key| key,
-            |value| arguments = Question::digest_of_both(said, Question::digest_of(&value)),
+            |value| arguments = ArgumentHash::digest_of_both(said, ArgumentHash::digest_of(&value)),
         );
         // The ids of calls differ between attempts.
         let is_join = matches!(operation, OwnedOperation::Join { .. });
-        let names =
-            if is_join { 0 } else { Question::digest_of(format!("{without_value:?}").as_bytes()) };
+        let names = if is_join {
+            0
+        } else {
+            ArgumentHash::digest_of(format!("{without_value:?}").as_bytes())
+        };
         Self { text: describe(operation), names, arguments }
     }
 

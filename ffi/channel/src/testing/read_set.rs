@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 use halfmoon_wire::refused;
 
 use super::refusals::Reason;
@@ -39,7 +39,7 @@ impl Stretch {
 
 impl FakeEngine {
     fn digest(&self, object: &Object) -> Option<u64> {
-        self.objects.get(object).map(|value| Question::digest_of(value))
+        self.objects.get(object).map(|value| ArgumentHash::digest_of(value))
     }
 
     fn has_changed(&self, reads: &ReadSet, object: &Object) -> bool {

@@ -35,17 +35,18 @@ struct Node {
     writes: BTreeSet<usize>,
     /// The highest position of the log that the writer of any of these writes had seen.
     latest: u64,
-    /// Set once the node is asked for a view. The node takes the view when its log reaches this position.
-    view_from: Option<u64>,
-    view: Option<TakenView>,
+    /// Set once the node is asked for a snapshot. The node takes the snapshot when its log reaches this
+    /// position.
+    snapshot_from: Option<u64>,
+    snapshot: Option<TakenSnapshot>,
 }
 
-/// A view that a node has taken.
+/// A snapshot that a node has taken.
 #[derive(Clone)]
-struct TakenView {
+struct TakenSnapshot {
     /// What the node reports.
-    reported: StateView,
-    /// The writes in the view.
+    reported: BackupSnapshot,
+    /// The writes in the snapshot.
     writes: BTreeSet<usize>,
 }
 
@@ -95,14 +96,14 @@ impl World {
         self.acknowledge_writes();
     }
 
-    /// Runs one turn of a node: it accepts some records, and then takes its view if that is due.
+    /// Runs one turn of a node: it accepts some records, and then takes its snapshot if that is due.
     fn accept_records(&mut self, node: usize) {
         let last = self.log.len() as u64 - 1;
         let more = self.random.below(4) as u64;
         let node = &mut self.nodes[node];
         node.accepted = last.min(node.accepted + more);
-        if node.view_from.take_if(|from| node.accepted >= *from).is_some() {
-            node.take_view();
+        if node.snapshot_from.take_if(|from| node.accepted >= *from).is_some() {
+            node.take_snapshot();
         }
     }
 
@@ -134,35 +135,35 @@ impl World {
         }
     }
 
-    /// Asks the nodes for their views, at different times. All views are for one position, which no node has
-    /// yet.
-    fn take_views(&mut self) -> Vec<TakenView> {
+    /// Asks the nodes for their snapshots, at different times. All snapshots are for one position, which no
+    /// node has yet.
+    fn take_snapshots(&mut self) -> Vec<TakenSnapshot> {
         let from = self.log.len() as u64 + 5;
         let mut not_asked: Vec<usize> = (0..self.nodes.len()).collect();
-        while self.nodes.iter().any(|node| node.view.is_none()) {
+        while self.nodes.iter().any(|node| node.snapshot.is_none()) {
             if !not_asked.is_empty() && self.random.below(3) == 0 {
                 let next = self.random.below(not_asked.len());
-                self.nodes[not_asked.remove(next)].view_from = Some(from);
+                self.nodes[not_asked.remove(next)].snapshot_from = Some(from);
             }
             // Until all nodes are asked, the log ends before `from`. So no node is asked too late.
             if not_asked.is_empty() || (self.log.len() as u64) < from {
                 self.step();
             }
         }
-        self.nodes.iter().filter_map(|node| node.view.clone()).collect()
+        self.nodes.iter().filter_map(|node| node.snapshot.clone()).collect()
     }
 }
 
 impl Node {
-    fn take_view(&mut self) {
-        let reported = view(1, self.latest, self.accepted);
-        self.view = Some(TakenView { reported, writes: self.writes.clone() });
+    fn take_snapshot(&mut self) {
+        let reported = snapshot(1, self.latest, self.accepted);
+        self.snapshot = Some(TakenSnapshot { reported, writes: self.writes.clone() });
     }
 }
 
-/// What a node reports with a view.
-fn view(epoch: u64, latest: u64, end: u64) -> StateView {
-    StateView {
+/// What a node reports with a snapshot.
+fn snapshot(epoch: u64, latest: u64, end: u64) -> BackupSnapshot {
+    BackupSnapshot {
         epoch: Epoch(epoch),
         end: SeqNum(end),
         latest: SeqNum(latest),
@@ -179,20 +180,20 @@ fn run(seed: u64) {
         world.step();
     }
 
-    let taken = world.take_views();
-    let reported: Vec<StateView> = taken.iter().map(|view| view.reported).collect();
+    let taken = world.take_snapshots();
+    let reported: Vec<BackupSnapshot> = taken.iter().map(|snapshot| snapshot.reported).collect();
     let needed = blocking_set_size(world.nodes.len());
-    let cut = choose(&reported, needed).expect("the views of a quorum fit together");
+    let cut = choose(&reported, needed).expect("the snapshots of a quorum fit together");
 
     // The log up to the cut may depend on the writes before `first_unneeded`, and on no others.
     let first_unneeded = world.log[usize::try_from(cut.position.0).unwrap()];
     for (write, seen) in world.writes.iter().enumerate() {
         let has_it = |index: &&usize| taken[**index].writes.contains(&write);
-        let holders = cut.views.iter().filter(has_it).count();
+        let holders = cut.snapshots.iter().filter(has_it).count();
 
-        // A backup merges any `needed` of the views. So it is sure to have the write only if fewer than
-        // `needed` views lack it.
-        let is_in_backup = cut.views.len() - holders < needed;
+        // A backup merges any `needed` of the snapshots. So it is sure to have the write only if fewer than
+        // `needed` snapshots lack it.
+        let is_in_backup = cut.snapshots.len() - holders < needed;
         assert!(write >= first_unneeded || is_in_backup, "write {write} is missing: {cut:?}");
 
         let is_from_later = *seen > cut.position.0;
@@ -206,18 +207,19 @@ fn a_backup_has_all_that_its_log_depends_on_and_nothing_that_came_later() {
 }
 
 #[test]
-fn only_views_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
-    let cut =
-        |position, views: &[usize]| Some(Cut { position: SeqNum(position), views: views.to_vec() });
+fn only_snapshots_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
+    let cut = |position, snapshots: &[usize]| {
+        Some(Cut { position: SeqNum(position), snapshots: snapshots.to_vec() })
+    };
 
-    let one_is_of_an_older_epoch = [view(2, 5, 9), view(2, 7, 8), view(1, 5, 9)];
+    let one_is_of_an_older_epoch = [snapshot(2, 5, 9), snapshot(2, 7, 8), snapshot(1, 5, 9)];
     assert_eq!(choose(&one_is_of_an_older_epoch, 2), cut(8, &[0, 1]));
 
-    // The first view needs a cut at 6 or earlier, where its node's log ends. The second view needs one at 7
-    // or later, because one of its writers had seen position 7.
-    let do_not_fit_together = [view(2, 5, 6), view(2, 7, 8)];
+    // The first snapshot needs a cut at 6 or earlier, where its node's log ends. The second snapshot needs
+    // one at 7 or later, because one of its writers had seen position 7.
+    let do_not_fit_together = [snapshot(2, 5, 6), snapshot(2, 7, 8)];
     assert_eq!(choose(&do_not_fit_together, 2), None);
-    let with_one_more = [view(2, 5, 6), view(2, 7, 8), view(2, 6, 7)];
+    let with_one_more = [snapshot(2, 5, 6), snapshot(2, 7, 8), snapshot(2, 6, 7)];
     assert_eq!(choose(&with_one_more, 2), cut(7, &[1, 2]));
 
     assert_eq!(choose(&[], 1), None);
@@ -226,13 +228,13 @@ fn only_views_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
 #[test]
 fn each_planted_bug_is_found() {
     let test = || (0..SEEDS).for_each(run);
-    broken::assert_found(&[("CutBeyondViews", test), ("CutBeforeWrites", test)]);
+    broken::assert_found(&[("CutBeyondSnapshots", test), ("CutBeforeWrites", test)]);
 }
 
 #[test]
-fn the_reason_why_views_have_no_cut_names_the_node() {
-    let reasons = |views: [(u64, u64, u64); 2]| {
-        let views = views.map(|(epoch, latest, end)| StateView {
+fn the_reason_why_snapshots_have_no_cut_names_the_node() {
+    let reasons = |snapshots: [(u64, u64, u64); 2]| {
+        let snapshots = snapshots.map(|(epoch, latest, end)| BackupSnapshot {
             epoch: Epoch(epoch),
             end: SeqNum(end),
             latest: SeqNum(latest),
@@ -240,8 +242,8 @@ fn the_reason_why_views_have_no_cut_names_the_node() {
             begins: EpochStart::default(),
             folded: SeqNum::ZERO,
         });
-        assert_eq!(choose(&views, 2), None);
-        misfits(&[(NodeId(1), views[0]), (NodeId(2), views[1])]).join("; ")
+        assert_eq!(choose(&snapshots, 2), None);
+        misfits(&[(NodeId(1), snapshots[0]), (NodeId(2), snapshots[1])]).join("; ")
     };
 
     assert_eq!(reasons([(1, 5, 9), (2, 5, 9)]), "1 is still in epoch 1, and others are in epoch 2");

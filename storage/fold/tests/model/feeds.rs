@@ -45,8 +45,13 @@ impl Log {
             };
             let body =
                 Body::Change { writes: vec![(feed::object(TABLE), value.map(Stored::Inline))] };
-            let entry =
-                Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
+            let entry = Entry {
+                instance: InstanceId(0),
+                run: RunId(0),
+                init: None,
+                argument_hash: None,
+                body,
+            };
             log.records.push(record(
                 seq,
                 &[feed::object(TABLE).tag(), tag::feeds()],

@@ -543,13 +543,14 @@ fn a_node_without_a_note_speaks_the_first_version() {
     let first_version = Versions::from(3, 0);
     let (first, second) = (engine(NODE_11, 1, 1000), engine(NODE_11, 2, 2000));
 
-    // A node publishes its address, and may write a note with the versions that it speaks.
+    // A node publishes its address, and may write a node info with the versions that it speaks.
     nodes::publish(&store, &first).unwrap();
     assert_eq!(spoken(), [first_version]);
     versions::publish(&store, &first, Versions::OURS).unwrap();
     assert_eq!(spoken(), [Versions::OURS]);
 
-    // An earlier release was installed again, which writes no note. The old note does not count any more.
+    // An earlier release was installed again, which writes no node info. The old node info does not count any
+    // more.
     nodes::publish(&store, &second).unwrap();
     assert_eq!(spoken(), [first_version]);
     versions::publish(&store, &second, Versions::OURS).unwrap();

@@ -2,7 +2,7 @@
 //! from one source that leaps from key to key. The I/O is in `role/copying/damage.rs`.
 //!
 //! - D1. The store takes a value only if it has the checksums of the damaged one. So a mend changes no
-//!   contents, any one member will do, and neither views nor garbage collection have to know of it.
+//!   contents, any one member will do, and neither snapshots nor garbage collection have to know of it.
 //! - D2. Each *round* asks one member for all values that are still damaged. The next round asks another one.
 //! - D3. If all other members have something else under a key, or nothing, no mend can help. A member with
 //!   damage of its own there does not count: a copy of the whole state would stand still at that key.

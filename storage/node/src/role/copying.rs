@@ -304,7 +304,7 @@ impl<D: Disk> Core<D> {
                 | KeyValueEvent::Value { .. }
                 | KeyValueEvent::Values { .. }
                 | KeyValueEvent::Binary { .. }
-                | KeyValueEvent::ViewKept { .. }
+                | KeyValueEvent::SnapshotKept { .. }
                 | KeyValueEvent::MendEnded
                 | KeyValueEvent::Failed(_) => Ok(0),
             };

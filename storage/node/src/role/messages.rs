@@ -232,8 +232,8 @@ impl<D: Disk> Core<D> {
     /// Handles a request for the state, from a peer with this role.
     fn handle_state_request(&mut self, role: PeerRole, request: &PeerRequest<'_>) {
         let lane = request.id.lane;
-        if let StateRequest::View { from } = request.content {
-            return self.request_view(request.id, from);
+        if let StateRequest::Snapshot { from } = request.content {
+            return self.request_snapshot(request.id, from);
         }
 
         if let StateRequest::Compare { .. } = request.content {
@@ -244,8 +244,8 @@ impl<D: Disk> Core<D> {
             return self.state.compare(request, self.collecting.tail(), &mut self.lanes);
         }
 
-        if self.state.has_view(lane) {
-            self.note_view_read(lane);
+        if self.state.has_snapshot(lane) {
+            self.note_snapshot_read(lane);
         } else if matches!(
             request.content,
             StateRequest::Scan { .. } | StateRequest::ScanUnless { .. }

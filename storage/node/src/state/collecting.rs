@@ -70,7 +70,7 @@ impl<F: Clone> State<F> {
         // Before the first batch of this start is durable, the next start could get the same stamp.
         self.has_begun()
             && !self.garbage.is_busy
-            && !self.is_view_waiting()
+            && !self.is_snapshot_waiting()
             && self.last_applied >= self.garbage.last_copied
     }
 

@@ -136,7 +136,7 @@ impl<F: Clone> State<F> {
 
     /// Writes an entry that this node has missed. Its writer knew the log at most up to `latest`.
     pub(crate) fn put_missed(&mut self, put: Put, latest: SeqNum) {
-        self.views.note_known(latest);
+        self.snapshots.note_known(latest);
         let binary = key::binary_of_piece(&put.key).and_then(|binary| key::parse_binary(&binary));
         if let Some(hash) = binary {
             self.garbage.note_put(key::id_of_binary(&hash), latest);

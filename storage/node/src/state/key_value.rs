@@ -116,16 +116,16 @@ pub trait KeyValue {
     /// Reads the first page of a selection ([`Selection::page`]).
     fn select(&mut self, id: u64, selection: Selection);
 
-    /// Keeps a view: the contents as they are after the writes that were passed in before. It replaces an
-    /// earlier view.
-    fn keep_view(&mut self);
+    /// Keeps a snapshot: the contents as they are after the writes that were passed in before. It replaces an
+    /// earlier snapshot.
+    fn keep_snapshot(&mut self);
 
-    /// Drops the view.
-    fn drop_view(&mut self);
+    /// Drops the snapshot.
+    fn drop_snapshot(&mut self);
 
-    /// Reads the first page of the view after a key. If an earlier request began more than two pages further
-    /// on, the page may be empty, and is then not the last one.
-    fn scan_view(&mut self, id: u64, after: Arc<[u8]>);
+    /// Reads the first page of the snapshot after a key. If an earlier request began more than two pages
+    /// further on, the page may be empty, and is then not the last one.
+    fn scan_snapshot(&mut self, id: u64, after: Arc<[u8]>);
 
     /// Returns the next event.
     fn next(&mut self) -> Option<KeyValueEvent>;
@@ -176,9 +176,9 @@ pub enum KeyValueEvent {
         /// The page.
         page: Page,
     },
-    /// A view is kept.
-    ViewKept {
-        /// The position up to which the log is folded into the view.
+    /// A snapshot is kept.
+    SnapshotKept {
+        /// The position up to which the log is folded into the snapshot.
         folded: SeqNum,
     },
     /// A read has failed, because the disk has lost something. Other nodes have it.

@@ -89,7 +89,7 @@ pub(super) fn parse_put(
         | StateRequest::ListCells { .. }
         | StateRequest::ListResults { .. }
         | StateRequest::Compare { .. }
-        | StateRequest::View { .. } => unreachable!("this function is only called for writes"),
+        | StateRequest::Snapshot { .. } => unreachable!("this function is only called for writes"),
     };
     Ok(Put::new(key, value))
 }

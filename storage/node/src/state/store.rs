@@ -29,8 +29,8 @@ mod results;
 mod room;
 mod separate;
 mod size;
+mod snapshot;
 mod unfinished;
-mod view;
 mod walk;
 mod writeback;
 mod writers;
@@ -67,7 +67,7 @@ use merge::GarbageCounter;
 use parts::{Parts, ReadTask};
 pub(crate) use separate::{CellsPlace, separate_cells};
 use size::SizeGauge;
-use view::DatabaseView;
+use snapshot::DatabaseSnapshot;
 use writers::{OtherWriter, PartWriter, WriteTask, Writers};
 
 /// The handle of the embedded database.
@@ -92,7 +92,7 @@ pub(crate) struct Store {
     files: StoreFiles,
     /// The size of each part, and that of the kept segments.
     sizes: Vec<SizeGauge>,
-    view: DatabaseView,
+    snapshot: DatabaseSnapshot,
     /// `None` once the database is closed.
     parts: Option<Parts>,
 }
@@ -158,7 +158,7 @@ impl Store {
             threads: Vec::new(),
             files: parts.files(),
             sizes: Vec::new(),
-            view: parts.first().view.clone(),
+            snapshot: parts.first().snapshot.clone(),
             parts: Some(parts.clone()),
         };
         store.start_readers(&parts, &reports)?;
@@ -330,13 +330,13 @@ impl Store {
         self.reads = None;
         self.long_reads = None;
         self.dropped_segments = None;
-        // Files and views keep the database open.
+        // Files and snapshots keep the database open.
         self.files = StoreFiles::default();
         for thread in self.threads.drain(..) {
             // If the thread panicked, there is nowhere left to report that.
             thread.join().ok();
         }
-        self.view.drop_view();
+        self.snapshot.drop_snapshot();
     }
 }
 
@@ -466,16 +466,16 @@ impl KeyValue for Store {
         self.send_read(ReadTask::Selection { id, selection });
     }
 
-    fn keep_view(&mut self) {
-        self.send_write(WriteTask::KeepView);
+    fn keep_snapshot(&mut self) {
+        self.send_write(WriteTask::KeepSnapshot);
     }
 
-    fn drop_view(&mut self) {
-        self.send_write(WriteTask::DropView);
+    fn drop_snapshot(&mut self) {
+        self.send_write(WriteTask::DropSnapshot);
     }
 
-    fn scan_view(&mut self, id: u64, after: Arc<[u8]>) {
-        self.send_read(ReadTask::PageOfView { id, view: self.view.current(), after });
+    fn scan_snapshot(&mut self, id: u64, after: Arc<[u8]>) {
+        self.send_read(ReadTask::PageOfSnapshot { id, snapshot: self.snapshot.current(), after });
     }
 
     fn next(&mut self) -> Option<KeyValueEvent> {

@@ -165,15 +165,15 @@ impl KeyValue for TestDatabase {
         self.0.borrow_mut().scans.push(id);
     }
 
-    fn keep_view(&mut self) {
+    fn keep_snapshot(&mut self) {
         unreachable!("no backup is made");
     }
 
-    fn drop_view(&mut self) {
+    fn drop_snapshot(&mut self) {
         unreachable!("no backup is made");
     }
 
-    fn scan_view(&mut self, _: u64, _: Arc<[u8]>) {
+    fn scan_snapshot(&mut self, _: u64, _: Arc<[u8]>) {
         unreachable!("no backup is made");
     }
 

@@ -77,7 +77,7 @@ impl<F: Clone> State<F> {
             parsed => parsed?,
         };
 
-        self.views.note_write(content);
+        self.snapshots.note_write(content);
         if let StateRequest::PutValue { id, at, .. } = *content {
             self.garbage.note_put(id, at);
         }
@@ -172,8 +172,8 @@ impl<F: Clone> State<F> {
             return;
         }
 
-        // If a view is still to be taken, the writes after it have to wait.
-        let upto = self.durable().min(self.keep_view_if_due());
+        // If a snapshot is still to be taken, the writes after it have to wait.
+        let upto = self.durable().min(self.keep_snapshot_if_due());
         while self.applying.len() < APPLY_MAX
             && self.unapplied.front().is_some_and(|put| put.last_entry <= upto)
         {

@@ -521,7 +521,7 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
     let finish =
         Body::Finish { status, result: value.clone(), point, writes: Vec::new(), trail: None };
     for (init, body) in [(Some(init), Body::Init), (None, finish)] {
-        let entry = Entry { instance, run, init, question: None, body };
+        let entry = Entry { instance, run, init, argument_hash: None, body };
         sequencer.order(RecordKind::Data, &[tag::intent()], &entry.encode());
     }
 

@@ -10,6 +10,6 @@ mod full;
 mod log;
 mod repair;
 mod run;
+mod snapshot;
 mod state;
 mod support;
-mod view;

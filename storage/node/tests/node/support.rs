@@ -414,7 +414,7 @@ impl Sequencer {
     pub fn write(&mut self, object: &payload::Object, value: Option<payload::Stored>) -> u64 {
         let body = payload::Body::Write { object: object.clone(), value };
         let (instance, run, init) = (InstanceId(1), RunId(1), None);
-        let entry = payload::Entry { instance, run, init, question: None, body };
+        let entry = payload::Entry { instance, run, init, argument_hash: None, body };
         self.order(RecordKind::Data, &[object.tag()], &entry.encode())
     }
 

@@ -1,4 +1,4 @@
-//! Handles what the adapter reports: work requests that have ended, and notes of the peer.
+//! Handles what the adapter reports: work requests that have ended, and control messages of the peer.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,15 +8,15 @@ use halfmoon_transport::regions::MAX_REGIONS;
 use halfmoon_transport::{DownReason, Memory, RegionId, RemoteSpan, Token};
 use halfmoon_wire::broken;
 
-use super::{ANSWERS_MAX, Item, Link, NOTE_SLOT_BYTES, PeerWord, Remote};
-use crate::note::{Immediate, NOTE_BYTES, Note, NoteKind};
-use crate::verbs::{NOTES_DEPTH, RECEIVE_GROUP};
+use super::{ANSWERS_MAX, CONTROL_SLOT_BYTES, Item, Link, PeerWord, Remote};
+use crate::control::{CONTROL_BYTES, ControlKind, ControlMessage, Immediate};
+use crate::verbs::{CONTROL_DEPTH, RECEIVE_GROUP};
 use crate::work::{Failure, Finished, Outcome};
 
 /// Something that the transport has to know about a link.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LinkEvent {
-    /// The peer's [`NoteKind::Hello`] has arrived.
+    /// The peer's [`ControlKind::Hello`] has arrived.
     Hello,
     /// A write with a token is in the peer's memory.
     Completed(Token),
@@ -37,7 +37,7 @@ impl Link {
         let handled = match finished.outcome {
             Outcome::Sent => return self.finish_batch(),
             Outcome::Immediate(value) => self.take_immediate(Immediate::parse(value)),
-            Outcome::Note { len } => self.take_note(finished.note_slot(), len, events),
+            Outcome::Control { len } => self.take_control(finished.control_slot(), len, events),
             Outcome::Failed(failure) => Err(self.explain(failure)),
         };
         if let Err(reason) = handled {
@@ -74,32 +74,33 @@ impl Link {
     }
 
     #[inline(never)]
-    fn take_note(
+    fn take_control(
         &mut self,
         slot: usize,
         len: u32,
         events: &mut Vec<LinkEvent>,
     ) -> Result<(), DownReason> {
-        let mut bytes = [0; NOTE_BYTES];
+        let mut bytes = [0; CONTROL_BYTES];
         let words = self.pair.buffers().registration().memory().words();
-        let copied = memory::copy_out(words, (slot * NOTE_SLOT_BYTES) as u64, &mut bytes);
-        let note = Note::parse(&bytes).filter(|_| copied.is_ok() && len as usize == NOTE_BYTES);
-        let note = note.ok_or(DownReason::Corrupt)?;
+        let copied = memory::copy_out(words, (slot * CONTROL_SLOT_BYTES) as u64, &mut bytes);
+        let control = ControlMessage::parse(&bytes)
+            .filter(|_| copied.is_ok() && len as usize == CONTROL_BYTES);
+        let control = control.ok_or(DownReason::Corrupt)?;
 
         self.take_slot()?;
-        if self.update_counts(note, events).is_none() || self.exceeds_limits() {
+        if self.update_counts(control, events).is_none() || self.exceeds_limits() {
             return Err(DownReason::Corrupt);
         }
-        self.handle_note(note.kind, events);
+        self.handle_control(control.kind, events);
         Ok(())
     }
 
     /// Counts a slot that the peer has used. The adapter uses slots in order, and gets them back in groups.
     #[inline]
     fn take_slot(&mut self) -> Result<(), DownReason> {
-        let end = (self.counts.notes_taken % NOTES_DEPTH) as usize + 1;
-        self.counts.notes_taken = self.counts.notes_taken.wrapping_add(1);
-        if self.unreturned_notes() > NOTES_DEPTH {
+        let end = (self.counts.controls_taken % CONTROL_DEPTH) as usize + 1;
+        self.counts.controls_taken = self.counts.controls_taken.wrapping_add(1);
+        if self.unreturned_controls() > CONTROL_DEPTH {
             return Err(DownReason::Corrupt);
         }
         if end.is_multiple_of(RECEIVE_GROUP) {
@@ -111,8 +112,8 @@ impl Link {
     /// Notes that more of the peer's slots are free again. Returns `None` if fewer were in use.
     fn note_returned(&mut self, slots: u32) -> Option<()> {
         let counts = &mut self.counts;
-        counts.notes_sent.wrapping_sub(counts.notes_returned).checked_sub(slots)?;
-        counts.notes_returned = counts.notes_returned.wrapping_add(slots);
+        counts.controls_sent.wrapping_sub(counts.controls_returned).checked_sub(slots)?;
+        counts.controls_returned = counts.controls_returned.wrapping_add(slots);
         Some(())
     }
 
@@ -138,16 +139,18 @@ impl Link {
         // An answer that the region is withdrawn overtakes the queue, and the region is revoked then. So the
         // peer must not get its key afterwards.
         for item in self.queue.iter_mut().filter(|_| !broken!(WithdrawnRegionIsAnnounced)) {
-            if matches!(item, Item::Note(NoteKind::Exposed { region: it, .. }) if *it == region.0) {
-                *item = Item::Note(NoteKind::Counters);
+            if matches!(item, Item::Control(ControlKind::Exposed { region: it, .. }) if *it == region.0)
+            {
+                *item = Item::Control(ControlKind::Counters);
             }
         }
-        self.push_note(NoteKind::Withdrawn { region: region.0 });
+        self.push_control(ControlKind::Withdrawn { region: region.0 });
     }
 
-    /// How many notes this side has taken without telling the peer that their slots are free again.
-    pub(crate) fn unreturned_notes(&self) -> u32 {
-        self.counts.notes_taken.wrapping_sub(self.counts.reported_taken)
+    /// How many control messages this side has taken without telling the peer that their slots are free
+    /// again.
+    pub(crate) fn unreturned_controls(&self) -> u32 {
+        self.counts.controls_taken.wrapping_sub(self.counts.reported_taken)
     }
 
     /// Whether the peer makes this node hold more than the rules allow. `docs/design/transport.md` lists all
@@ -156,57 +159,64 @@ impl Link {
         self.urgent.len() + self.queued_answers > ANSWERS_MAX || self.remotes.len() > MAX_REGIONS
     }
 
-    /// Updates the link's counters from those in a note. Returns `None` if the note contradicts them.
-    fn update_counts(&mut self, note: Note, events: &mut Vec<LinkEvent>) -> Option<()> {
-        self.note_returned(note.taken.wrapping_sub(self.counts.notes_returned))?;
+    /// Updates the link's counters from those in a control message. Returns `None` if the control message
+    /// contradicts them.
+    fn update_counts(
+        &mut self,
+        control: ControlMessage,
+        events: &mut Vec<LinkEvent>,
+    ) -> Option<()> {
+        self.note_returned(control.taken.wrapping_sub(self.counts.controls_returned))?;
         let counts = &mut self.counts;
 
-        // A note arrives after all writes before it, so the peer's signalled writes that it counts are in
-        // place.
-        if note.signalled < counts.peer_placed || note.placed > counts.signalled {
+        // A control message arrives after all writes before it, so the peer's signalled writes that it counts
+        // are in place.
+        if control.signalled < counts.peer_placed || control.placed > counts.signalled {
             return None;
         }
-        counts.peer_placed = note.signalled;
+        counts.peer_placed = control.signalled;
 
-        let newly_placed = note.placed.checked_sub(counts.placed)?;
-        counts.placed = note.placed;
+        let newly_placed = control.placed.checked_sub(counts.placed)?;
+        counts.placed = control.placed;
         for _ in 0..newly_placed {
             events.push(LinkEvent::Completed(self.tokens.pop_front()?));
         }
         Some(())
     }
 
-    /// Handles what a note says beside its counters.
-    fn handle_note(&mut self, kind: NoteKind, events: &mut Vec<LinkEvent>) {
+    /// Handles what a control message says beside its counters.
+    fn handle_control(&mut self, kind: ControlKind, events: &mut Vec<LinkEvent>) {
         match kind {
-            NoteKind::Counters => {}
-            NoteKind::Hello => events.push(LinkEvent::Hello),
-            NoteKind::Exposed { address, len, .. } if address.checked_add(len).is_none() => {
+            ControlKind::Counters => {}
+            ControlKind::Hello => events.push(LinkEvent::Hello),
+            ControlKind::Exposed { address, len, .. } if address.checked_add(len).is_none() => {
                 events.push(LinkEvent::Failed(DownReason::Corrupt));
             }
-            NoteKind::Exposed { region, rkey, address, len } => {
+            ControlKind::Exposed { region, rkey, address, len } => {
                 self.remotes.insert(region, Remote { address, len, rkey });
                 self.resume_queue(region);
             }
-            NoteKind::Withdrawn { region } => {
+            ControlKind::Withdrawn { region } => {
                 if !broken!(WritesGoOnAfterLeaving) {
                     self.remotes.remove(&region);
                 }
-                self.push_note(NoteKind::Left { region });
+                self.push_control(ControlKind::Left { region });
                 self.queued_answers += 1;
                 if [self.asked_region, self.prepared_region].contains(&Some(region)) {
                     self.dropped_region = Some(region);
                 }
                 self.resume_queue(region);
             }
-            NoteKind::Published { region, offset, word } => {
+            ControlKind::Published { region, offset, word } => {
                 self.peer_word = None;
                 let at = RemoteSpan { region: RegionId(region), offset };
                 events.push(LinkEvent::Published(at, word));
             }
-            NoteKind::Left { region } => events.push(LinkEvent::RegionLeft(region)),
-            NoteKind::AskRegion { region } => events.push(LinkEvent::RegionAsked(region)),
-            NoteKind::OutOfBounds { .. } => events.push(LinkEvent::Failed(DownReason::OutOfBounds)),
+            ControlKind::Left { region } => events.push(LinkEvent::RegionLeft(region)),
+            ControlKind::AskRegion { region } => events.push(LinkEvent::RegionAsked(region)),
+            ControlKind::OutOfBounds { .. } => {
+                events.push(LinkEvent::Failed(DownReason::OutOfBounds))
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! Queues writes and notes, and turns them into work requests for the adapter.
+//! Queues writes and control messages, and turns them into work requests for the adapter.
 
 use std::io;
 use std::rc::Rc;
@@ -12,20 +12,20 @@ use halfmoon_transport::{
 use halfmoon_wire::broken;
 
 use super::{
-    DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
-    QueuedWrite, Remote, SENT_NOTES_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
+    CONTROL_SLOT_BYTES, DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, PIECE_BYTES, QUEUE_BYTES,
+    QueuedWrite, Remote, SENT_CONTROL_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
 };
-use crate::note::{Immediate, Note, NoteKind};
-use crate::verbs::{NOTES_DEPTH, OwnMemory, Reach, Registration, SEND_DEPTH};
+use crate::control::{ControlKind, ControlMessage, Immediate};
+use crate::verbs::{CONTROL_DEPTH, OwnMemory, Reach, Registration, SEND_DEPTH};
 use crate::work::RemoteKey;
 
-/// The peer has a limited number of slots for notes. The last one is reserved for a note which says that this
-/// side has free slots again. Otherwise, if all slots were taken on both sides, each would wait for the
-/// other.
-const RESERVED_NOTES: u32 = 1;
+/// The peer has a limited number of slots for control messages. The last one is reserved for a control
+/// message which says that this side has free slots again. Otherwise, if all slots were taken on both sides,
+/// each would wait for the other.
+const RESERVED_CONTROL: u32 = 1;
 
-/// When this many notes were taken, the peer is told that their slots are free again.
-const RETURN_AFTER: u32 = NOTES_DEPTH / 2;
+/// When this many control messages were taken, the peer is told that their slots are free again.
+const RETURN_AFTER: u32 = CONTROL_DEPTH / 2;
 
 /// The adapter reports the end of one request in this many. Each report costs time, and may wake this node.
 const REPORT_REQUESTS: usize = 32;
@@ -40,8 +40,8 @@ pub(super) enum Owed {
     Nothing,
     /// The chain ends with a write, which can carry an immediate.
     Immediate,
-    /// Only a note will do: a write has a token, or the peer knows no immediates.
-    Note,
+    /// Only a control message will do: a write has a token, or the peer knows no immediates.
+    Control,
 }
 
 impl Link {
@@ -162,7 +162,7 @@ impl Link {
         if !self.has_room() {
             return Err(PostError::Full);
         }
-        self.push_note(NoteKind::Published { region: to.region.0, offset: to.offset, word });
+        self.push_control(ControlKind::Published { region: to.region.0, offset: to.offset, word });
         Ok(())
     }
 
@@ -171,19 +171,19 @@ impl Link {
         let is_known = self.remotes.contains_key(&region) || self.dropped_region == Some(region);
         if !is_known && self.prepared_region.is_none() {
             self.prepared_region = Some(region);
-            self.push_urgent(NoteKind::AskRegion { region });
+            self.push_urgent(ControlKind::AskRegion { region });
         }
         is_known
     }
 
-    /// Queues a note. It comes after all writes that were queued before.
+    /// Queues a control message. It comes after all writes that were queued before.
     #[inline]
-    pub(crate) fn push_note(&mut self, kind: NoteKind) {
-        self.push(Item::Note(kind));
+    pub(crate) fn push_control(&mut self, kind: ControlKind) {
+        self.push(Item::Control(kind));
     }
 
-    /// Queues a note that does not wait for writes before it.
-    pub(crate) fn push_urgent(&mut self, kind: NoteKind) {
+    /// Queues a control message that does not wait for writes before it.
+    pub(crate) fn push_urgent(&mut self, kind: ControlKind) {
         self.urgent.push_back(kind);
     }
 
@@ -272,10 +272,10 @@ impl Link {
         match self.owed {
             Owed::Nothing => {}
             Owed::Immediate => self.add_immediate(0),
-            Owed::Note => self.add_note(NoteKind::Counters),
+            Owed::Control => self.add_control(ControlKind::Counters),
         }
         if self.owes_counters() && self.adapter_has_room() {
-            self.add_note(NoteKind::Counters);
+            self.add_control(ControlKind::Counters);
         }
 
         if self.wants_report || self.unreported.requests >= REPORT_REQUESTS {
@@ -289,13 +289,13 @@ impl Link {
     fn add_waiting(&mut self) {
         while self.can_add() {
             if let Some(kind) = self.urgent.pop_front() {
-                self.add_note(kind);
+                self.add_control(kind);
                 continue;
             }
             match self.queue.front().filter(|_| self.asked_region.is_none()) {
-                Some(&Item::Note(kind)) => {
+                Some(&Item::Control(kind)) => {
                     self.pop();
-                    self.add_queued_note(kind);
+                    self.add_queued_control(kind);
                 }
                 Some(Item::Write(_)) => {
                     let Some(owed) = self.add_write() else { break };
@@ -306,32 +306,33 @@ impl Link {
         }
     }
 
-    /// Whether the peer needs a note just for its counters, and has room for it.
+    /// Whether the peer needs a control message just for its counters, and has room for it.
     #[inline]
     fn owes_counters(&self) -> bool {
-        // The peer may be waiting for free slots for its notes. So this note may take the reserved slot.
-        let owes_slots = self.unreturned_notes() >= RETURN_AFTER;
+        // The peer may be waiting for free slots for its control messages. So this control message may take
+        // the reserved slot.
+        let owes_slots = self.unreturned_controls() >= RETURN_AFTER;
         // The peer does not know yet that some of its signalled writes are in place.
         let owes_completions = self.counts.peer_placed > self.counts.reported_placed;
         owes_slots && self.peer_has_room(u32::from(broken!(ReservedSlotStaysUnused)))
-            || owes_completions && self.peer_has_room(RESERVED_NOTES)
+            || owes_completions && self.peer_has_room(RESERVED_CONTROL)
     }
 
-    /// Whether the chain can take another write with a note after it, or another note.
+    /// Whether the chain can take another write with a control message after it, or another control message.
     #[inline]
     fn can_add(&self) -> bool {
-        let has_slot = self.peer_has_room(RESERVED_NOTES)
+        let has_slot = self.peer_has_room(RESERVED_CONTROL)
             || broken!(WriteTakesReservedSlot) && self.peer_has_room(0);
         has_slot && self.adapter_has_room()
     }
 
-    /// Whether the peer has a free slot for another note, and `reserved` more free slots besides.
+    /// Whether the peer has a free slot for another control message, and `reserved` more free slots besides.
     fn peer_has_room(&self, reserved: u32) -> bool {
-        let under_way = self.counts.notes_sent.wrapping_sub(self.counts.notes_returned);
-        under_way + reserved < NOTES_DEPTH
+        let under_way = self.counts.controls_sent.wrapping_sub(self.counts.controls_returned);
+        under_way + reserved < CONTROL_DEPTH
     }
 
-    /// Whether the adapter takes another work request, and a note after it.
+    /// Whether the adapter takes another work request, and a control message after it.
     fn adapter_has_room(&self) -> bool {
         self.unfinished_requests + 2 <= SEND_DEPTH
     }
@@ -346,21 +347,22 @@ impl Link {
                 self.unstaged -= usize::from(write.data.is_unstaged());
                 self.counts.signalled += u64::from(write.token.is_some());
             }
-            Item::Note(NoteKind::Left { .. }) => self.queued_answers -= 1,
-            Item::Note(_) => {}
+            Item::Control(ControlKind::Left { .. }) => self.queued_answers -= 1,
+            Item::Control(_) => {}
         }
     }
 
-    /// Adds a note from the queue to the chain. A published word needs none if an immediate can tell it.
-    fn add_queued_note(&mut self, kind: NoteKind) {
-        if let NoteKind::Published { region, offset, word } = kind {
+    /// Adds a control message from the queue to the chain. A published word needs none if an immediate can
+    /// tell it.
+    fn add_queued_control(&mut self, kind: ControlKind) {
+        if let ControlKind::Published { region, offset, word } = kind {
             let at = RemoteSpan { region: RegionId(region), offset };
             if self.publish_by_immediate(at, word) {
                 return;
             }
             self.published = Some((at, word));
         }
-        self.add_note(kind);
+        self.add_control(kind);
     }
 
     /// Lets the last write of the chain publish a word. Returns `false` if an immediate cannot tell it.
@@ -382,22 +384,22 @@ impl Link {
     #[inline]
     fn add_immediate(&mut self, growth: u32) {
         let counts = &mut self.counts;
-        counts.notes_sent = counts.notes_sent.wrapping_add(1);
-        // At most `NOTES_DEPTH` slots were freed.
-        let taken = counts.notes_freed().wrapping_sub(counts.reported_taken) as u8;
-        counts.reported_taken = counts.notes_freed();
+        counts.controls_sent = counts.controls_sent.wrapping_add(1);
+        // At most `CONTROL_DEPTH` slots were freed.
+        let taken = counts.controls_freed().wrapping_sub(counts.reported_taken) as u8;
+        counts.reported_taken = counts.controls_freed();
         self.pair.set_immediate(Immediate { taken, growth }.encode());
         self.owed = Owed::Nothing;
     }
 
-    /// Adds a note to the chain, with the counters as they are now.
+    /// Adds a control message to the chain, with the counters as they are now.
     #[inline(never)]
-    fn add_note(&mut self, kind: NoteKind) {
+    fn add_control(&mut self, kind: ControlKind) {
         let counts = &mut self.counts;
-        counts.notes_sent = counts.notes_sent.wrapping_add(1);
-        counts.reported_taken = counts.notes_freed();
+        counts.controls_sent = counts.controls_sent.wrapping_add(1);
+        counts.reported_taken = counts.controls_freed();
         counts.reported_placed = counts.peer_placed;
-        let note = Note {
+        let control = ControlMessage {
             kind,
             taken: counts.reported_taken,
             signalled: counts.signalled,
@@ -405,9 +407,10 @@ impl Link {
         };
 
         // The slot is free: requests end in order, and at most `SEND_DEPTH` of them are unfinished.
-        let offset = SENT_NOTES_OFFSET + counts.notes_sent as usize % SEND_DEPTH * NOTE_SLOT_BYTES;
-        self.pair.buffers().put(offset, &note.encode());
-        self.pair.add_note(offset);
+        let offset =
+            SENT_CONTROL_OFFSET + counts.controls_sent as usize % SEND_DEPTH * CONTROL_SLOT_BYTES;
+        self.pair.buffers().put(offset, &control.encode());
+        self.pair.add_control(offset);
         self.owed = Owed::Nothing;
         self.count_request(0);
         self.wants_report = true;
@@ -422,10 +425,10 @@ impl Link {
             if self.dropped_region == Some(region) {
                 self.pop();
                 // If the write has a token, its completion is reported like that of any other write.
-                return Some(Owed::Note);
+                return Some(Owed::Control);
             }
             self.asked_region = Some(region);
-            self.urgent.push_back(NoteKind::AskRegion { region });
+            self.urgent.push_back(ControlKind::AskRegion { region });
             return Some(Owed::Nothing);
         };
 
@@ -433,12 +436,12 @@ impl Link {
             // The write is out of bounds, so nothing more leaves. The peer takes the lane down, as if it had
             // received the write.
             self.asked_region = Some(region);
-            self.urgent.push_back(NoteKind::OutOfBounds { region });
+            self.urgent.push_back(ControlKind::OutOfBounds { region });
             return Some(Owed::Nothing);
         };
         if first.len == 0 {
             self.pop();
-            return Some(Owed::Note);
+            return Some(Owed::Control);
         }
 
         let address = target.address + first.done as u64;
@@ -462,13 +465,13 @@ impl Link {
         };
         self.pair.add_write(source, offset, len, RemoteKey { address, ..target });
 
-        let needs_note = first.token.is_some();
+        let needs_control = first.token.is_some();
         first.done += len;
         if first.done >= first.len {
             self.pop();
         }
         self.count_request(len);
-        Some(if needs_note { Owed::Note } else { Owed::Immediate })
+        Some(if needs_control { Owed::Control } else { Owed::Immediate })
     }
 
     /// Counts the last request of the chain, which writes this many bytes.
@@ -507,7 +510,7 @@ impl Link {
             Item::Write(QueuedWrite { data: Data::Staged { position_before, .. }, .. }) => {
                 Some(*position_before)
             }
-            Item::Write(_) | Item::Note(_) => None,
+            Item::Write(_) | Item::Control(_) => None,
         };
         let first_queued = self.queue.iter().find_map(position_before);
         let first_queued = first_queued.filter(|_| !broken!(StagedBytesFreedWhileQueued));
@@ -541,7 +544,7 @@ impl Item {
     /// What the item adds to the queued bytes.
     pub(super) fn cost(&self) -> usize {
         match self {
-            Self::Note(_) => ITEM_BYTES,
+            Self::Control(_) => ITEM_BYTES,
             Self::Write(write) => ITEM_BYTES + write.len,
         }
     }

@@ -1,5 +1,5 @@
 //! The proof that a new link works. Each side writes its *first word* into the other's memory, then a pattern
-//! that fills whole packets, and then sends [`NoteKind::Hello`].
+//! that fills whole packets, and then sends [`ControlKind::Hello`].
 //!
 //! If the word arrives and the pattern does not, the path is too narrow for the adapters' packets.
 
@@ -10,8 +10,8 @@ use halfmoon_transport::memory::{self, WORD};
 use halfmoon_transport::{HeapMemory, RegionId, RemoteSpan, Source};
 
 use super::{Link, Remote, Stage};
+use crate::control::ControlKind;
 use crate::message::End;
-use crate::note::NoteKind;
 use crate::verbs::{Device, Reach, Registration};
 
 const FIRST_WORD: [u8; WORD] = *b"halfmoon";
@@ -41,8 +41,8 @@ fn pattern() -> Vec<u8> {
 }
 
 impl Link {
-    /// Sends the proof, unless that was done. The notes with the addresses of regions were queued earlier,
-    /// so they arrive before it.
+    /// Sends the proof, unless that was done. The control messages with the addresses of regions were queued
+    /// earlier, so they arrive before it.
     pub(crate) fn send_proof(&mut self) -> io::Result<()> {
         if self.stage != Stage::Connected {
             return Ok(());
@@ -52,7 +52,7 @@ impl Link {
         self.wants_report = true;
         self.write_proof(0, &FIRST_WORD)?;
         self.write_proof(WORD, &pattern())?;
-        self.push_note(NoteKind::Hello);
+        self.push_control(ControlKind::Hello);
         self.flush()
     }
 
@@ -62,7 +62,7 @@ impl Link {
         self.flush()
     }
 
-    /// Whether the peer's proof is in place. If it is missing when the peer's [`NoteKind::Hello`] has
+    /// Whether the peer's proof is in place. If it is missing when the peer's [`ControlKind::Hello`] has
     /// arrived, the peer or an adapter is broken.
     pub(crate) fn has_proof(&self) -> bool {
         self.has(0, &FIRST_WORD) && self.has(WORD, &pattern())

@@ -1,8 +1,8 @@
 //! A link keeps sums of its queues, so that a write does not have to walk them. Tests compute them anew.
 
 use super::{Item, Link};
-use crate::note::NoteKind;
-use crate::verbs::{NOTES_DEPTH, SEND_DEPTH};
+use crate::control::ControlKind;
+use crate::verbs::{CONTROL_DEPTH, SEND_DEPTH};
 
 impl Link {
     /// Checks each counter against what it counts.
@@ -11,7 +11,9 @@ impl Link {
         for item in &self.queue {
             bytes += item.cost();
             match item {
-                Item::Note(kind) => answers += usize::from(matches!(kind, NoteKind::Left { .. })),
+                Item::Control(kind) => {
+                    answers += usize::from(matches!(kind, ControlKind::Left { .. }))
+                }
                 Item::Write(write) => {
                     unstaged += usize::from(write.data.is_unstaged());
                     tokens += u64::from(write.token.is_some());
@@ -28,6 +30,6 @@ impl Link {
 
         let counts = &self.counts;
         assert_eq!(self.tokens.len() as u64, tokens + counts.signalled - counts.placed, "tokens");
-        assert!(counts.notes_sent.wrapping_sub(counts.notes_returned) <= NOTES_DEPTH);
+        assert!(counts.controls_sent.wrapping_sub(counts.controls_returned) <= CONTROL_DEPTH);
     }
 }

@@ -10,9 +10,9 @@ use halfmoon_transport::{
 
 use super::negotiation::with_advice;
 use super::{LaneState, Rdma};
+use crate::control::ControlKind;
 use crate::exposures::Answer;
 use crate::link::{Link, LinkEvent, Stage};
-use crate::note::NoteKind;
 use crate::verbs::Registration;
 
 impl Rdma {
@@ -117,20 +117,20 @@ impl Rdma {
         self.links.get_mut(lane).filter(|link| link.stage() >= Stage::Connected)
     }
 
-    /// Tells the peer of a lane where a region is. `push` queues the note.
-    fn tell_region(&mut self, region: u32, lane: LaneId, push: fn(&mut Link, NoteKind)) {
+    /// Tells the peer of a lane where a region is. `push` queues the control message.
+    fn tell_region(&mut self, region: u32, lane: LaneId, push: fn(&mut Link, ControlKind)) {
         let Some(device) = self.connected_link(lane).map(|link| link.device().clone()) else {
             return;
         };
-        let note = match self.exposures.answer(region, lane, &device) {
-            Answer::Here(note) => note,
+        let control = match self.exposures.answer(region, lane, &device) {
+            Answer::Here(control) => control,
             Answer::Later => return,
-            Answer::Withdrawn => NoteKind::Withdrawn { region },
+            Answer::Withdrawn => ControlKind::Withdrawn { region },
             Answer::Forbidden => return self.fail_lane(lane, DownReason::OutOfBounds),
             Answer::Unregistered(error) => return self.fail_unregistered(lane, &error),
         };
         if let Some(link) = self.links.get_mut(lane) {
-            push(link, note);
+            push(link, control);
         }
     }
 
@@ -155,7 +155,7 @@ impl Rdma {
     /// Tells the peer of a lane about a new region, if it is for this peer only.
     pub(super) fn announce_new_region(&mut self, region: u32, access: Access) {
         if let Access::Lane(lane) = access {
-            self.tell_region(region, lane, Link::push_note);
+            self.tell_region(region, lane, Link::push_control);
         }
     }
 

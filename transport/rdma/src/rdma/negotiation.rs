@@ -357,8 +357,8 @@ impl Rdma {
         let connected = link.connect(end, &self.host.settings).and_then(|()| {
             // The link of a trial carries no other writes.
             if self.lanes.contains_key(&lane) {
-                let notes = self.exposures.register_for(lane, link.device())?;
-                notes.into_iter().for_each(|note| link.push_note(note));
+                let controls = self.exposures.register_for(lane, link.device())?;
+                controls.into_iter().for_each(|control| link.push_control(control));
             }
             Ok(())
         });
@@ -376,7 +376,7 @@ impl Rdma {
         }
     }
 
-    /// Handles the peer's `Hello`, the note that ends its proof.
+    /// Handles the peer's `Hello`, the control message that ends its proof.
     pub(super) fn handle_hello(&mut self, lane: LaneId) {
         let has_proof = self.links.get(lane).is_some_and(Link::has_proof);
         let Some(conversation) = self.conversation(lane).filter(|_| has_proof) else {

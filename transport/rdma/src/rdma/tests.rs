@@ -56,9 +56,9 @@ impl Node {
         self.transport.links.get_mut(lane).unwrap()
     }
 
-    /// How many notes a lane has taken without telling its peer.
-    fn unreturned_notes(&self, lane: LaneId) -> u32 {
-        self.transport.links.get(lane).map_or(0, Link::unreturned_notes)
+    /// How many control messages a lane has taken without telling its peer.
+    fn unreturned_controls(&self, lane: LaneId) -> u32 {
+        self.transport.links.get(lane).map_or(0, Link::unreturned_controls)
     }
 
     /// The status of the last request that the test has handed directly to the adapter. `None`: the request
@@ -288,20 +288,21 @@ fn if_a_completion_queue_cannot_be_read_its_lane_goes_down() {
 }
 
 #[test]
-fn a_peer_that_sends_more_notes_than_there_is_room_for_loses_its_lane() {
+fn a_peer_that_sends_more_control_messages_than_there_is_room_for_loses_its_lane() {
     let (mut node, address) = listening();
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
-    let before = node.unreturned_notes(to_peer);
-    // The peer may send 128 notes (`NOTES_DEPTH`) before it hears that there is room again. The node takes
-    // the notes but does not flush, so it never says that. The notes come in two parts, so that the node's
-    // adapter does not run out of slots.
+    let before = node.unreturned_controls(to_peer);
+    // The peer may send 128 control messages (`CONTROL_DEPTH`) before it hears that there is room again. The
+    // node takes the control messages but does not flush, so it never says that. The control messages come in
+    // two parts, so that the node's adapter does not run out of slots.
     for count in [100, 60] {
         let link = peer.link(to_node);
-        (0..count).for_each(|_| link.send_uncounted_note());
-        wait_for("the notes, or the end of the lane", || {
+        (0..count).for_each(|_| link.send_uncounted_control());
+        wait_for("the controls, or the end of the lane", || {
             node.transport.poll(&mut node.occurrences);
             node.reactor.borrow_mut().turn().unwrap();
-            node.down_reason(to_peer).is_some() || node.unreturned_notes(to_peer) == before + count
+            node.down_reason(to_peer).is_some()
+                || node.unreturned_controls(to_peer) == before + count
         });
     }
 
@@ -374,7 +375,7 @@ fn a_device_whose_events_cannot_be_read_is_closed_at_once() {
     node.transport.devices[0].break_events();
     // The next regular check is far away, so only an event can make the node check its devices.
     node.transport.next_check = Instant::now() + Duration::from_secs(3600);
-    peer.link(to_node).send_uncounted_note();
+    peer.link(to_node).send_uncounted_control();
     wait_for("the end of the lane", || {
         node.turn();
         peer.turn();
@@ -482,11 +483,11 @@ fn the_adapter_refuses_writes_past_the_end_of_a_region_and_writes_with_another_k
 }
 
 #[test]
-fn a_message_that_is_not_a_note_ends_its_lane_and_no_other() {
+fn a_message_that_is_no_control_message_ends_its_lane_and_no_other() {
     let (mut node, address) = listening();
     let (mut friend, friend_to_node, to_friend) = new_peer(&mut node, &address);
     let (mut stranger, to_node, to_stranger) = new_peer(&mut node, &address);
-    stranger.link(to_node).send_uncounted(&[0xa5; crate::note::NOTE_BYTES]);
+    stranger.link(to_node).send_uncounted(&[0xa5; crate::control::CONTROL_BYTES]);
     wait_for("the end of its lane", || {
         node.turn();
         node.down_reason(to_stranger).is_some()
@@ -527,7 +528,7 @@ fn a_lane_carries_many_more_batches_in_both_directions_than_there_is_room_for_at
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     let (at_node, region_of_node, _) = expose_to(&mut node, to_peer, &mut peer, to_node);
     let (_, region_of_peer, _) = expose_to(&mut peer, to_node, &mut node, to_peer);
-    let batches = 5 * u64::from(verbs::NOTES_DEPTH);
+    let batches = 5 * u64::from(verbs::CONTROL_DEPTH);
 
     let (mut posted, mut completed) = (0, [0, 0]);
     wait_for("all completions", || {

@@ -295,7 +295,7 @@ unsafe extern "C" fn poll_cq(queue: *mut ibv_cq, room: c_int, entries: *mut ibv_
         match finished.outcome {
             // Some adapters set this flag for the sender, too.
             Outcome::Sent => entry.wc_flags = ibv_wc_flags::IBV_WC_WITH_IMM.0,
-            Outcome::Note { len } => {
+            Outcome::Control { len } => {
                 (entry.opcode, entry.byte_len) = (ibv_wc_opcode::IBV_WC_RECV, len)
             }
             Outcome::Immediate(value) => {

@@ -359,11 +359,11 @@ impl Model {
         if takes_slot {
             let slot = self.pair(peer).receives.pop_front();
             let (id, into) = slot.ok_or(status::IBV_WC_RNR_RETRY_EXC_ERR)?;
-            assert!(bytes.len() <= into.length as usize, "a note is longer than its slot");
+            assert!(bytes.len() <= into.length as usize, "a control is longer than its slot");
             self.store(peer, RemoteKey { address: into.addr, rkey: into.lkey }, &bytes);
             self.show_hidden(number);
-            let note = Outcome::Note { len: request.from.length };
-            self.report(peer, id, request.immediate.map_or(note, Outcome::Immediate), 0);
+            let control = Outcome::Control { len: request.from.length };
+            self.report(peer, id, request.immediate.map_or(control, Outcome::Immediate), 0);
         }
         Ok(true)
     }

@@ -153,8 +153,13 @@ fn bodies() -> Vec<Body> {
 
 /// A record with each body, once without an Init and once with one.
 fn entries() -> impl Iterator<Item = Entry> {
-    let entry =
-        |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, question: None, body };
+    let entry = |init, body| Entry {
+        instance: InstanceId(1),
+        run: RunId(2),
+        init,
+        argument_hash: None,
+        body,
+    };
     let plain = bodies().into_iter().map(move |body| entry(None, body));
     plain.chain(bodies().into_iter().map(move |body| entry(Some(init(1)), body)))
 }
@@ -216,8 +221,13 @@ fn a_flipped_byte_is_an_error_or_another_record_but_never_a_panic() {
 
 #[test]
 fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
-    let entry =
-        |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, question: None, body };
+    let entry = |init, body| Entry {
+        instance: InstanceId(1),
+        run: RunId(2),
+        init,
+        argument_hash: None,
+        body,
+    };
     let begun = |root| Begun { root: InstanceId(root), ticket: (root == 1).then_some(TICKET) };
     let inits = |roots: [Option<u128>; 2]| Intent::Inits(roots.map(|root| root.map(begun)));
     let read = |entry: Entry| intent(&entry.encode()).unwrap();
@@ -246,8 +256,14 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
 fn the_kind_of_a_record_follows_from_its_body() {
     let kind_of = |body| {
         kind(
-            &Entry { instance: InstanceId(1), run: RunId(2), init: None, question: None, body }
-                .encode(),
+            &Entry {
+                instance: InstanceId(1),
+                run: RunId(2),
+                init: None,
+                argument_hash: None,
+                body,
+            }
+            .encode(),
         )
     };
     assert_eq!(kind_of(Body::Fence), Some(Kind::Fence));

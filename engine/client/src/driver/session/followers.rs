@@ -1,7 +1,7 @@
 //! The engines to which this one forwards the stream of records. They get the records from this engine's
-//! view, so nothing is queued for them, and a slow one holds up nobody.
+//! applied log, so nothing is queued for them, and a slow one holds up nobody.
 
-use halfmoon_index::View;
+use halfmoon_index::AppliedLog;
 use halfmoon_transport::{Endpoint, LaneId, SendError, Transport};
 use halfmoon_wire::limits::RECORD_MAX_BYTES;
 use halfmoon_wire::{Message, NodeId, SeqNum};
@@ -66,19 +66,19 @@ impl Followers {
     /// memory, the lane is closed, and the follower turns to the sequencer. Returns whether any were sent.
     pub(super) fn forward<T: Transport>(
         &mut self,
-        view: &View,
+        applied_log: &AppliedLog,
         endpoint: &mut Endpoint<T>,
     ) -> bool {
         let mut has_sent = false;
         for Follower { lane, next, .. } in &mut self.engines {
-            while let Some(first) = next.filter(|first| *first < view.next_needed()) {
-                let Some((records, after)) = view.span(first, RECORD_MAX_BYTES) else {
+            while let Some(first) = next.filter(|first| *first < applied_log.next_needed()) {
+                let Some((records, after)) = applied_log.span(first, RECORD_MAX_BYTES) else {
                     endpoint.close(*lane);
                     break;
                 };
 
                 self.header.clear();
-                let epoch = view.epoch();
+                let epoch = applied_log.epoch();
                 Message::Stream { epoch, first, records: &[] }.encode(&mut self.header);
                 match endpoint.send(*lane, &[&self.header, records]) {
                     Ok(()) => (*next, has_sent) = (Some(after), true),

@@ -84,7 +84,7 @@ impl<D: Directory> Session<D> {
         match message {
             Message::Stream { epoch, first, records } => {
                 self.source.note_stream();
-                Ok(self.core.view.borrow_mut().extend(epoch, first, records)?)
+                Ok(self.core.applied_log.borrow_mut().extend(epoch, first, records)?)
             }
             Message::Source { forwarder } => {
                 self.set_source(forwarder);
@@ -143,7 +143,8 @@ impl<D: Directory> Session<D> {
         let opening = epoch_start.first;
 
         let core = self.core.clone();
-        let entered = core.view.borrow_mut().enter(epoch_start, welcome.start, welcome.members);
+        let entered =
+            core.applied_log.borrow_mut().enter(epoch_start, welcome.start, welcome.members);
         match entered {
             Ok(Entered::Again) => {}
             Ok(Entered::New) => {
@@ -164,8 +165,8 @@ impl<D: Directory> Session<D> {
             }
         }
 
-        // In a client that has just started, the view begins where the log begins. That position counts as
-        // applied.
+        // In a client that has just started, the applied log begins where the log begins. That position
+        // counts as applied.
         core.applied_alarms.borrow_mut().fire(core.applied().0);
 
         // The members are set before anything that can fail, because an epoch's requests have to go to its
@@ -246,8 +247,8 @@ impl CatchUp {
         let mut backoff = Backoff::new();
         while self.is_needed() && core.ended.get().is_none() {
             let (next, held_bytes) = {
-                let view = core.view.borrow();
-                (view.next_needed(), view.held_bytes())
+                let applied_log = core.applied_log.borrow();
+                (applied_log.next_needed(), applied_log.held_bytes())
             };
 
             if next >= self.window_start {
@@ -292,10 +293,10 @@ impl CatchUp {
                 }
                 match part {
                     LogPart::Records(epoch, records) => {
-                        return Some(core.view.borrow_mut().extend(epoch, next, &records));
+                        return Some(core.applied_log.borrow_mut().extend(epoch, next, &records));
                     }
                     LogPart::Trimmed(start) => {
-                        if core.view.borrow_mut().skip_trimmed(start) {
+                        if core.applied_log.borrow_mut().skip_trimmed(start) {
                             core.applied_alarms.borrow_mut().fire(core.applied().0);
                             return Some(Ok(()));
                         }
@@ -343,8 +344,8 @@ fn copied(reply: StateReply<'_>) -> Reply {
             let items = items.iter().map(|item| (item.key.to_vec(), item.bytes.to_vec())).collect();
             Reply::Keys { items, is_last: end, folded }
         }
-        // An engine never asks a storage node to take a view of its state, or to compare it.
-        StateReply::View(_)
+        // An engine never asks a storage node to take a snapshot of its state, or to compare it.
+        StateReply::Snapshot(_)
         | StateReply::Missed { .. }
         | StateReply::Same { .. }
         | StateReply::Hole { .. } => Reply::Failed,

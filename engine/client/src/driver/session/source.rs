@@ -5,7 +5,7 @@
 //! - **R2.** The engine follows the sequencer again as soon as the forwarder is lost, or lags behind the
 //!   committed log. So a forwarder that hangs holds up its followers only for [`LAG_MAX_NS`].
 //!
-//! Both streams may arrive at once, because the view skips the records that it has.
+//! Both streams may arrive at once, because the applied log skips the records that it has.
 
 use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::{Message, NodeId, Role, SeqNum, broken};
@@ -142,7 +142,7 @@ impl<D: Directory> Session<D> {
     /// Closes the lane to the forwarder, and follows the sequencer (R2).
     pub(super) fn leave_forwarder(&mut self) {
         if self.source.followed().is_some() && !broken!(ForwarderNotReplaced) {
-            let from = self.core.view.borrow().next_needed();
+            let from = self.core.applied_log.borrow().next_needed();
             self.tell_sequencer(&Message::Follow { from });
         }
 
@@ -166,7 +166,7 @@ impl<D: Directory> Session<D> {
             return Ok(());
         }
 
-        self.core.view.borrow_mut().extend(epoch, first, records)?;
+        self.core.applied_log.borrow_mut().extend(epoch, first, records)?;
         if self.source.followed().is_none() {
             // R1.
             self.tell_sequencer(&Message::Unfollow);
@@ -197,7 +197,7 @@ impl<D: Directory> Session<D> {
             }
             Stage::Up(lane) => {
                 self.core.missing_forwarder.take();
-                let from = self.core.view.borrow().next_needed();
+                let from = self.core.applied_log.borrow().next_needed();
                 match endpoint.send(lane, &[&Message::Follow { from }.to_bytes()]) {
                     Ok(()) => self.source.set_stage(Stage::Asked(lane)),
                     Err(_) => self.leave_forwarder(),
@@ -220,8 +220,8 @@ impl<D: Directory> Session<D> {
     fn watch_forwarder(&mut self, lane: LaneId, awaited: Option<Awaited>) {
         let now_ns = self.core.executor.now_ns();
         let (committed, next) = {
-            let view = self.core.view.borrow();
-            (view.committed(), view.next_needed())
+            let applied_log = self.core.applied_log.borrow();
+            (applied_log.committed(), applied_log.next_needed())
         };
 
         let latest = Awaited { seq: committed, until_ns: now_ns.saturating_add(LAG_MAX_NS) };

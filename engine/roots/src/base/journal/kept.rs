@@ -8,7 +8,7 @@
 //!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
 //!            slot u128 | 5                          the instance before may have sent a side effect (J7)
 //!            slot u128 | 6 | count u32 | starts     the starts of the instance before (J8)
-//!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    questions (J11)
+//!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    argument hashes (J11)
 //!            slot u128 | 8 | version u64 | count u32 | (entry u32, digest u64) …    those for that version
 //!            slot u128 | 9                          no function has noted an undo call (J16)
 //!            slot u128 | 10 | read set              what the instance before has read (J17)
@@ -30,7 +30,7 @@ use halfmoon_wire::limits::CALLEES_MAX;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
-use super::questions::{OwnQuestions, Questions};
+use super::argument_hashes::{ArgumentHashes, OwnHashes};
 use super::starts::Starts;
 use super::{Extent, JOURNALS_MAX_BYTES, Journal, Mark, Start};
 
@@ -52,8 +52,8 @@ pub(super) struct Unended {
     /// The id that the function was told.
     pub(super) known_as: InstanceId,
     pub(super) journal: Journal,
-    pub(super) questions: Questions,
-    pub(super) own_questions: OwnQuestions,
+    pub(super) argument_hashes: ArgumentHashes,
+    pub(super) own_hashes: OwnHashes,
     /// The secrets that the function has read, by their names.
     pub(super) secrets: BTreeMap<String, ReadSecret>,
     /// Whether the operation after the last entry was begun, and may have had an effect.
@@ -70,7 +70,7 @@ pub(super) struct Unended {
     /// Whether it has failed there at a result that it cannot read (J13).
     pub(super) lacks_result: bool,
     /// Set if the last entries have only looked: the end of the journal before them, and the number of its
-    /// questions there (J15).
+    /// argument hashes there (J15).
     pub(super) before_looks: Option<(Mark, u32)>,
     /// What the instance has read (J17). An attempt that runs adds to it.
     pub(super) reads: Rc<RefCell<ReadSet>>,
@@ -84,7 +84,7 @@ pub(super) struct Place {
     pub(super) mark: Mark,
     pub(super) calls: u32,
     pub(super) starts: usize,
-    pub(super) questions: u32,
+    pub(super) argument_hashes: u32,
 }
 
 /// What becomes of the last entries of journals, if they have only looked (J15).
@@ -230,10 +230,13 @@ impl Journals {
     }
 
     /// Whether another version would get a recorded result for any arguments (J11).
-    pub(crate) fn lack_questions(&self, names_count: bool) -> bool {
+    pub(crate) fn lack_argument_hashes(&self, names_count: bool) -> bool {
         let others =
             self.woken.keys().chain(self.callees.keys()).filter_map(|slot| self.unended(*slot));
-        self.root.iter().chain(others).any(|it| it.questions.miss_any_of(&it.journal, names_count))
+        self.root
+            .iter()
+            .chain(others)
+            .any(|it| it.argument_hashes.miss_any_of(&it.journal, names_count))
     }
 
     /// The number of functions that run outside of transactions.
@@ -358,7 +361,7 @@ impl Journals {
         let Some(kept) = kept.filter(|kept| kept.journal.len >= place.mark.1) else { return };
         let calls = place.calls..std::mem::replace(&mut kept.journal.calls, place.calls);
         kept.journal.cut_to(place.mark);
-        kept.questions.truncate(place.questions);
+        kept.argument_hashes.truncate(place.argument_hashes);
         (kept.reached, kept.pin, kept.before_looks) = (None, None, None);
         let callees = Vec::from_iter(calls.map(|number| slot.callee(number)));
         self.starts.truncate(slot, place.starts);
@@ -428,15 +431,21 @@ impl Journals {
     /// The encoding of this journal of the root, with what is kept of the callees that it names. `None`:
     /// something is missing, or the whole is too long.
     pub(super) fn encode(&self, root: &Unended, looks: LastLooks) -> Option<Vec<u8>> {
-        let (mut bytes, mut questions) = (Vec::new(), Vec::new());
-        self.encode_unended(Slot::ROOT, root, looks, &mut Writer(&mut bytes), &mut questions)?;
+        let (mut bytes, mut argument_hashes) = (Vec::new(), Vec::new());
+        self.encode_unended(
+            Slot::ROOT,
+            root,
+            looks,
+            &mut Writer(&mut bytes),
+            &mut argument_hashes,
+        )?;
         let has_no_undos = self.undos == Undos::None || broken!(UndosNotCarried);
         if has_no_undos && self.has_safe_defaults {
-            Writer(&mut questions).u128(Slot::ROOT.0).u8(9);
+            Writer(&mut argument_hashes).u128(Slot::ROOT.0).u8(9);
         }
-        // The limit is for answers. If the questions find no room beside them, a resume warns of that.
-        if bytes.len() + questions.len() <= JOURNALS_MAX_BYTES {
-            bytes.append(&mut questions);
+        // The limit is for answers. If the argument hashes find no room beside them, a resume warns of that.
+        if bytes.len() + argument_hashes.len() <= JOURNALS_MAX_BYTES {
+            bytes.append(&mut argument_hashes);
         }
         (bytes.len() <= JOURNALS_MAX_BYTES && !self.is_full).then_some(bytes)
     }
@@ -447,14 +456,14 @@ impl Journals {
         unended: &Unended,
         looks: LastLooks,
         out: &mut Writer<'_>,
-        questions: &mut Vec<u8>,
+        argument_hashes: &mut Vec<u8>,
     ) -> Option<()> {
         let mut unended = Cow::Borrowed(unended);
-        if let Some((mark, questions)) =
+        if let Some((mark, argument_hashes)) =
             unended.before_last_looks().filter(|_| looks == LastLooks::Forgotten)
         {
             unended.to_mut().journal.cut_to(mark);
-            unended.to_mut().questions.truncate(questions);
+            unended.to_mut().argument_hashes.truncate(argument_hashes);
         }
         let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = &*unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
@@ -480,21 +489,22 @@ impl Journals {
         if has_starts {
             Start::encode_all(self.starts.of(slot), out.u128(slot.0).u8(6));
         }
-        let has_questions = !unended.questions.is_empty() && !broken!(QuestionsNotCarried);
-        if has_questions {
-            unended.questions.encode(Writer(questions).u128(slot.0).u8(7));
+        let has_argument_hashes =
+            !unended.argument_hashes.is_empty() && !broken!(ArgumentHashesNotCarried);
+        if has_argument_hashes {
+            unended.argument_hashes.encode(Writer(argument_hashes).u128(slot.0).u8(7));
         }
-        if let Some(own) = unended.own_questions.before(journal.len)
-            && !broken!(OwnQuestionsNotCarried)
+        if let Some(own) = unended.own_hashes.before(journal.len)
+            && !broken!(OwnHashesNotCarried)
         {
-            own.encode(Writer(questions).u128(slot.0).u8(8));
+            own.encode(Writer(argument_hashes).u128(slot.0).u8(8));
         }
         let mut reads = unended.reads.borrow().clone();
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
                 Some(Kept::Unended(callee)) => {
-                    self.encode_unended(slot, callee, looks, out, questions)?
+                    self.encode_unended(slot, callee, looks, out, argument_hashes)?
                 }
                 Some(Kept::Ended(CallResult { has_failed, bytes }, of_callee)) => {
                     reads.extend(of_callee);
@@ -518,8 +528,8 @@ impl Unended {
         Self {
             known_as,
             journal,
-            questions: Questions::default(),
-            own_questions: OwnQuestions::default(),
+            argument_hashes: ArgumentHashes::default(),
+            own_hashes: OwnHashes::default(),
             secrets: BTreeMap::new(),
             lacks_effect: false,
             reached: None,
@@ -648,9 +658,9 @@ fn decode_part(
             return Ok((!error.is_empty()).then(|| error.to_owned()));
         }
         5 => unended.may_have_sent = true,
-        7 => unended.questions = Questions::decode(reader)?,
+        7 => unended.argument_hashes = ArgumentHashes::decode(reader)?,
         10 => unended.reads = Rc::new(ReadSet::decode(reader)?.into()),
-        8 => unended.own_questions = OwnQuestions::decode(reader)?,
+        8 => unended.own_hashes = OwnHashes::decode(reader)?,
         other => return Err(reader.invalid_value(other.into())),
     }
     Ok(None)

@@ -14,7 +14,7 @@ use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::patch::Patch;
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 use halfmoon_wire::{InstanceId, SeqNum, broken};
 
 use super::kept::{Place, ReadSecret, Unended};
@@ -51,10 +51,10 @@ pub(crate) struct Recorder {
     replayed_way: Option<Way>,
     /// The number of calls and spawns that have an answer.
     starts: usize,
-    /// The question of the operation that has no answer yet (J11).
-    question: Option<Question>,
+    /// The argument hash of the operation that has no answer yet (J11).
+    argument_hash: Option<ArgumentHash>,
     /// The number of side effects and transactions that have an answer.
-    questions: u32,
+    argument_hashes: u32,
     /// Whether the function has come to an entry that stops it in doubt (J13).
     is_stopped_in_doubt: bool,
     /// The values of the entries ahead that have a patch (J14).
@@ -99,8 +99,8 @@ impl Recorder {
         let ahead = journals.woken(slot).map(|woken| Bytes::copy_from_slice(&woken.journal.bytes));
         let secrets = journals.woken(slot).map(|woken| woken.secrets.clone()).unwrap_or_default();
         let tries = journals.woken(slot).map(|woken| woken.tries).unwrap_or_default();
-        let questions =
-            journals.woken(slot).map(|woken| woken.questions.clone()).unwrap_or_default();
+        let argument_hashes =
+            journals.woken(slot).map(|woken| woken.argument_hashes.clone()).unwrap_or_default();
         let own_max = if slot == Slot::ROOT { usize::MAX } else { CALLEE_MAX_BYTES };
 
         Self {
@@ -109,7 +109,7 @@ impl Recorder {
             own: Unended {
                 secrets,
                 tries,
-                questions,
+                argument_hashes,
                 ..Unended::new(known_as, Journal::default())
             },
             max_bytes: journals.max_bytes.min(own_max),
@@ -127,8 +127,8 @@ impl Recorder {
             before_batch: None,
             start: None,
             starts: 0,
-            question: None,
-            questions: 0,
+            argument_hash: None,
+            argument_hashes: 0,
             before_unknown: None,
             replayed_way: None,
             is_stopped_in_doubt: false,
@@ -166,14 +166,14 @@ impl Recorder {
         }
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
-        (self.start, self.replayed_way, self.question) = (None, None, None);
+        (self.start, self.replayed_way, self.argument_hash) = (None, None, None);
         self.before_unknown.take_if(|_| self.asked.is_some());
-        let Self { own: Unended { journal, .. }, starts, questions, .. } = self;
+        let Self { own: Unended { journal, .. }, starts, argument_hashes, .. } = self;
         self.before_asked = Place {
             mark: journal.mark(),
             calls: journal.calls,
             starts: *starts,
-            questions: *questions,
+            argument_hashes: *argument_hashes,
         };
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
@@ -236,14 +236,16 @@ impl Recorder {
         Ok(())
     }
 
-    /// Notes the question of the operation that was asked for. Returns whether its entry answers that, if it
-    /// has one (J11).
-    pub(crate) fn begin_question(&mut self, now: Question) -> bool {
-        self.question = Some(now);
+    /// Notes the argument hash of the operation that was asked for. Returns whether its entry matches that,
+    /// if it has one (J11).
+    pub(crate) fn begin_argument_hash(&mut self, now: ArgumentHash) -> bool {
+        self.argument_hash = Some(now);
         let all = self.all.borrow();
         let woken = all.woken(self.slot).filter(|_| self.ahead_after.is_some());
-        let own = woken.and_then(|woken| woken.own_questions.find(self.own.journal.len));
-        own.into_iter().chain(self.own.questions.find(self.questions)).all(|it| it.answers(now))
+        let own = woken.and_then(|woken| woken.own_hashes.find(self.own.journal.len));
+        own.into_iter()
+            .chain(self.own.argument_hashes.find(self.argument_hashes))
+            .all(|it| it.answers(now))
     }
 
     fn earlier_start(&self) -> Option<Start> {
@@ -441,7 +443,8 @@ impl Recorder {
             || kind == Kind::Begin
             || is_in_body
             || kind == Kind::End && !self.has_writes;
-        let before = self.own.before_looks.unwrap_or((self.own.journal.mark(), self.questions));
+        let before =
+            self.own.before_looks.unwrap_or((self.own.journal.mark(), self.argument_hashes));
         // A wait or another run may have acted on an entry that is replayed.
         self.own.before_looks = (only_looks && self.ahead.is_empty()).then_some(before);
     }
@@ -463,15 +466,17 @@ impl Recorder {
         }
 
         let journal = &mut self.own.journal;
-        let question = self.question.take().filter(|_| !journal.is_cut);
-        if let Some(question) = question {
-            self.own.own_questions.push(journal.len, question);
+        let argument_hash = self.argument_hash.take().filter(|_| !journal.is_cut);
+        if let Some(argument_hash) = argument_hash {
+            self.own.own_hashes.push(journal.len, argument_hash);
         }
-        if asked.kind.has_question() {
-            if let Some(question) = question.filter(|it| it.digest.is_some() && !is_replayed) {
-                self.own.questions.push(self.questions, question);
+        if asked.kind.has_argument_hash() {
+            if let Some(argument_hash) =
+                argument_hash.filter(|it| it.digest.is_some() && !is_replayed)
+            {
+                self.own.argument_hashes.push(self.argument_hashes, argument_hash);
             }
-            self.questions += 1;
+            self.argument_hashes += 1;
         }
         if let Some(Recorded::Refused(Refusal::UnknownTable | Refusal::UnknownFunction, _)) = answer
         {
@@ -549,11 +554,10 @@ impl Drop for Recorder {
         all.running -= 1;
 
         // An attempt that has not replayed all entries has done nothing beyond them.
-        let (journal, own_questions) = match all.woken(self.slot).filter(|_| !self.ahead.is_empty())
-        {
-            Some(woken) => (woken.journal.clone(), woken.own_questions.clone()),
+        let (journal, own_hashes) = match all.woken(self.slot).filter(|_| !self.ahead.is_empty()) {
+            Some(woken) => (woken.journal.clone(), woken.own_hashes.clone()),
             None => {
-                (std::mem::take(&mut self.own.journal), std::mem::take(&mut self.own.own_questions))
+                (std::mem::take(&mut self.own.journal), std::mem::take(&mut self.own.own_hashes))
             }
         };
         let woken = all.woken(self.slot).filter(|woken| woken.journal.len == journal.len);
@@ -561,7 +565,7 @@ impl Drop for Recorder {
         let new = Unended::new(self.own.known_as, Journal::default());
         all.keep(
             self.slot,
-            Unended { journal, own_questions, ..std::mem::replace(&mut self.own, new) },
+            Unended { journal, own_hashes, ..std::mem::replace(&mut self.own, new) },
         );
         if self.is_tentative && self.ahead.is_empty() {
             all.forget(self.slot, self.stretch.1);

@@ -27,7 +27,7 @@ const SHOWN_MAX: usize = 5;
 const LOSSES_SHOWN: u32 = 10;
 
 /// Waits for the commits that the open transactions of a lost attempt have followed. Returns whether one of
-/// them has failed. The attempt has then seen what has never happened (J7 in the protocols).
+/// them has failed. The attempt has then seen what has never happened (PC7 in the protocols).
 pub(super) async fn has_followed_in_vain(root: &Root) -> bool {
     for (_, commits) in root.tree.contention.followed.take() {
         if !broken!(FailureOfFollowerCounts) && !commits.settled().await {

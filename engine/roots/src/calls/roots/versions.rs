@@ -146,7 +146,7 @@ pub(crate) fn answer_to_move(
 ) -> Resumed {
     let registry = base.registry.borrow();
     match registry.function(function, SeqNum::MAX).filter(|now| Some(now.version) != last) {
-        Some(now) if journals.lack_questions(!now.spec.interpreted) => Resumed::Uncompared,
+        Some(now) if journals.lack_argument_hashes(!now.spec.interpreted) => Resumed::Uncompared,
         Some(_) | None => Resumed::Yes,
     }
 }

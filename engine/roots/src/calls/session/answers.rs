@@ -173,7 +173,7 @@ impl Session {
             (recorder.ask(asked, self.plan.is_version_chosen), asked)
         });
         if let None | Some((Replay::New | Replay::Entry(_), _)) = replay {
-            self.put_question(operation)?;
+            self.put_argument_hash(operation)?;
         }
         if let Some((replay @ (Replay::New | Replay::Entry(_)), _)) = &replay {
             self.compare_start(operation)?;

@@ -6,7 +6,7 @@
 
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
-use halfmoon_protocol::payload::{Entry, Question};
+use halfmoon_protocol::payload::{ArgumentHash, Entry};
 use halfmoon_protocol::{Fault, Object, Ops as _, Stop, TableSpec, external, guarded};
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag};
 
@@ -42,24 +42,25 @@ impl Session {
         Err(Fault::OtherCall(why.into()).into())
     }
 
-    /// Gives the question of an operation to the protocols and the journal. Stops the attempt if the journal
-    /// has the answer to another one.
-    pub(super) fn put_question(&mut self, operation: &Operation) -> Result<(), Halt> {
+    /// Gives the argument hash of an operation to the protocols and the journal. Stops the attempt if the
+    /// journal has another one.
+    pub(super) fn put_argument_hash(&mut self, operation: &Operation) -> Result<(), Halt> {
         let in_journal = self.worker.journal(|recorder| recorder.is_in_transaction());
         let is_in_transaction = in_journal.unwrap_or_else(|| self.attempt.has_open_transaction());
         let (key, has_starts) = (self.next_key.as_deref(), in_journal.is_some());
-        let Some(now) = self.asking.question(operation, key, is_in_transaction, has_starts) else {
+        let Some(now) = self.asking.argument_hash(operation, key, is_in_transaction, has_starts)
+        else {
             return Ok(());
         };
 
-        let now = Question { own: now.own.filter(|_| self.compares_own()), ..now };
+        let now = ArgumentHash { own: now.own.filter(|_| self.compares_own()), ..now };
         let accepts = accepts_inputs(&self.tree, &self.plan);
         if let Operation::Write { .. } = operation {
             self.value_digest = now.own;
-        } else if !broken!(QuestionNotLogged) {
-            self.attempt.set_question(Some(now), !accepts);
+        } else if !broken!(ArgumentHashNotLogged) {
+            self.attempt.set_argument_hash(Some(now), !accepts);
         }
-        let fault = self.worker.journal(|recorder| other_question(recorder, operation, now));
+        let fault = self.worker.journal(|recorder| other_arguments(recorder, operation, now));
         fault.flatten().filter(|_| !accepts).map_or(Ok(()), |fault| Err(fault.into()))
     }
 
@@ -108,9 +109,9 @@ impl Session {
     }
 
     /// Has the Finish of a callee say what the callee was asked.
-    pub(super) fn put_question_of_end(&mut self) {
-        let question = self.asking.of_end().filter(|_| self.compares_own());
-        self.attempt.set_question(question, false);
+    pub(super) fn put_argument_hash_of_end(&mut self) {
+        let argument_hash = self.asking.of_end().filter(|_| self.compares_own());
+        self.attempt.set_argument_hash(argument_hash, false);
     }
 }
 
@@ -135,26 +136,28 @@ pub(super) async fn compare_end(
         return Ok(());
     }
     let last = ops.latest(tag::step(callee), SeqNum::MAX).await.map_err(Stop::Ops)?;
-    let recorded = last.and_then(|last| Entry::decode(&last.payload).ok()?.question);
-    let now = Question { digest: None, version: plan.function.version.short(), own: plan.start };
+    let recorded = last.and_then(|last| Entry::decode(&last.payload).ok()?.argument_hash);
+    let now =
+        ArgumentHash { digest: None, version: plan.function.version.short(), own: plan.start };
     if recorded.is_none_or(|recorded| recorded.answers(now)) {
         return Ok(());
     }
     Err(differs_from_itself(&format!("a call of {} has another input", plan.function.name)).into())
 }
 
-/// Gives a recorder the question of the operation that was asked for. Returns the fault, if there is one.
-pub(super) fn other_question(
+/// Gives a recorder the argument hash of the operation that was asked for. Returns the fault, if there is
+/// one.
+pub(super) fn other_arguments(
     recorder: &mut Recorder,
     operation: &Operation,
-    now: Question,
+    now: ArgumentHash,
 ) -> Option<Fault> {
     let kind = recorder.asked().filter(|kind| !matches!(kind, Kind::Call | Kind::Spawn))?;
     let place = recorder.entries().into();
-    if !recorder.begin_question(Question { own: None, ..now }) {
-        return Some(Fault::OtherQuestion { place, what: kind.description() });
+    if !recorder.begin_argument_hash(ArgumentHash { own: None, ..now }) {
+        return Some(Fault::OtherArguments { place, what: kind.description() });
     }
-    (!recorder.begin_question(now)).then(|| {
+    (!recorder.begin_argument_hash(now)).then(|| {
         let what = in_words(operation, kind, None);
         differs_from_itself(&format!("step {place} is {what} with other arguments"))
     })

@@ -58,7 +58,7 @@ impl Session {
         now_ns - self.tree.reservation_waits_ns(now_ns)
     }
 
-    /// Tells the root on which commits a failure of this function depends (J7 in the protocols).
+    /// Tells the root on which commits a failure of this function depends (PC7 in the protocols).
     pub(super) fn note_followed(&self) {
         self.tree.contention.note_followed(self.place(), self.attempt.predecessors());
     }

@@ -11,7 +11,7 @@ use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::value::Value;
 use halfmoon_host::{AcquireError, Invocation, ValueAnswer, WorkerLost, WorkerRequest};
 use halfmoon_protocol::lineage::Positions;
-use halfmoon_protocol::payload::{Object, Question};
+use halfmoon_protocol::payload::{ArgumentHash, Object};
 use halfmoon_protocol::{Stop, ids, outside, root};
 use halfmoon_registry::Function;
 use halfmoon_wire::wait::Image;
@@ -19,7 +19,7 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
 use super::answers::{RecordedWorker, differs, in_words};
 use super::callees::cut_text;
-use super::replays::other_question;
+use super::replays::other_arguments;
 use super::starts::{other_start, start_in};
 use super::steps::Steps;
 use super::{Cancel, Plan, next_message_of, unwind, worker_request};
@@ -312,16 +312,18 @@ impl Instance<'_> {
         Ok(Next::Operation)
     }
 
-    /// Compares the question or the start in an operation that has an entry.
+    /// Compares the argument hash or the start in an operation that has an entry.
     fn compare(&mut self, operation: &Operation) -> Result<(), Obstacle> {
         let Function { name, version, spec, .. } = &self.plan.function;
         let is_in_transaction = self.journal(|recorder| recorder.is_in_transaction());
         let key = self.next_key.take();
-        let question = self.asking.question(operation, key.as_deref(), is_in_transaction, true);
-        let question = question.map(|question| Question { own: None, ..question });
+        let argument_hash =
+            self.asking.argument_hash(operation, key.as_deref(), is_in_transaction, true);
+        let argument_hash =
+            argument_hash.map(|argument_hash| ArgumentHash { own: None, ..argument_hash });
         self.asking.forget_subject();
-        if let Some(fault) = question
-            .and_then(|now| self.journal(|recorder| other_question(recorder, operation, now)))
+        if let Some(fault) = argument_hash
+            .and_then(|now| self.journal(|recorder| other_arguments(recorder, operation, now)))
         {
             return Err(Stop::Fault(fault).into());
         }

@@ -13,7 +13,8 @@ const OBJECT: ObjectKey<'_> = ObjectKey { table: "t", key: &[1] };
 fn record(seq: u64, id: u128) -> Vec<u8> {
     let object = Object { table: OBJECT.table.into(), key: OBJECT.key.into() };
     let body = Body::Write { object, value: Some(Stored::Large(ValueId(id))) };
-    let entry = Entry { instance: InstanceId(1), run: RunId(1), init: None, question: None, body };
+    let entry =
+        Entry { instance: InstanceId(1), run: RunId(1), init: None, argument_hash: None, body };
     let mut bytes = Vec::new();
     NewRecord {
         seq: SeqNum(seq),

@@ -23,7 +23,7 @@ use super::overlap;
 use super::results::ShortResults;
 use super::room::SharedRoom;
 use super::separate::CellsPlace;
-use super::view::DatabaseView;
+use super::snapshot::DatabaseSnapshot;
 use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
@@ -83,7 +83,7 @@ pub(super) struct Embedded {
     pub(super) values: Keyspace,
     pub(super) large: Arc<LargeValues>,
     pub(super) results: Arc<ShortResults>,
-    pub(super) view: DatabaseView,
+    pub(super) snapshot: DatabaseSnapshot,
     pub(super) brake: Brake,
     pub(super) room: Arc<SharedRoom>,
     pub(super) gaps: Arc<Gaps>,
@@ -178,7 +178,7 @@ impl Embedded {
             values,
             large: LargeValues::new(path, merged_by),
             results,
-            view: DatabaseView::default(),
+            snapshot: DatabaseSnapshot::default(),
             brake,
             room: Arc::default(),
             gaps: Arc::new(Gaps::new(gaps::COST_LEAST)),

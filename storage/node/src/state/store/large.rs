@@ -7,8 +7,8 @@
 //!   dropped, because the database has all entries of such a segment.
 //! - K2. Each keyspace lists its pointers by segment. The list changes in the same batch as the pointers.
 //! - K3. A segment is freed once no pointer leads into it, and that is durable.
-//! - K4. It also stays for readers that may have found such a pointer before. Views count as readers, and so
-//!   does a store that was set aside.
+//! - K4. It also stays for readers that may have found such a pointer before. Snapshots count as readers, and
+//!   so does a store that was set aside.
 //! - K5. If kept segments are mostly garbage, the values of the emptiest one *move* into the database. A
 //!   move has no effect if its key was written in the meantime.
 //! - K6. A segment is *miscounted* if its count of bytes falls below zero, or is zero while the list still

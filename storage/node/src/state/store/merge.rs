@@ -111,11 +111,12 @@ impl GarbageCounter {
 
     /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
-        // It takes long to add up the files of a large store. A merge frees nothing that a view still has.
+        // It takes long to add up the files of a large store. A merge frees nothing that a snapshot still
+        // has.
         let all = (self.bytes + self.long_bytes).saturating_add(self.lapsed_bytes);
         let is_urgent = embedded.room.is_short() && all >= STORE_SHORT_GARBAGE_BYTES;
         if (!is_urgent && all < self.checked_at + self.stagger.below(STORE_GARBAGE_BYTES))
-            || embedded.view.is_kept()
+            || embedded.snapshot.is_kept()
         {
             return;
         }

@@ -39,8 +39,8 @@ pub(super) fn with_planted_bug(run: impl FnOnce() + Send) -> impl FnOnce() + Sen
 struct Run {
     rig: Rig,
     expected: Expected,
-    /// What the view should have.
-    view: Option<Vec<Pair>>,
+    /// What the snapshot should have.
+    snapshot: Option<Vec<Pair>>,
     /// What the store was last told to persist, and how far it has folded since.
     synced: Synced,
     folded: SeqNum,
@@ -157,7 +157,7 @@ impl Run {
         };
         let (tags, body) = ([TagPlace::new(object.tag(), 0)], Body::Write { object, value });
         let entry =
-            Entry { instance: InstanceId(1), run: RunId(1), init: None, question: None, body };
+            Entry { instance: InstanceId(1), run: RunId(1), init: None, argument_hash: None, body };
 
         let mut bytes = Vec::new();
         NewRecord {
@@ -245,19 +245,19 @@ impl Run {
         assert!(self.rig.scan(scan, after) == (expected, Vec::new()), "a scan differs");
     }
 
-    /// Keeps a view, or checks and drops the one that is kept.
-    fn use_view(&mut self) {
-        if let Some(expected) = self.view.take() {
-            self.check_scan(Store::scan_view, expected);
-            return self.rig.store.drop_view();
+    /// Keeps a snapshot, or checks and drops the one that is kept.
+    fn use_snapshot(&mut self) {
+        if let Some(expected) = self.snapshot.take() {
+            self.check_scan(Store::scan_snapshot, expected);
+            return self.rig.store.drop_snapshot();
         }
-        self.rig.store.keep_view();
+        self.rig.store.keep_snapshot();
         let event = self.rig.next_event();
         assert!(
-            matches!(event, KeyValueEvent::ViewKept { folded } if folded == self.folded),
+            matches!(event, KeyValueEvent::SnapshotKept { folded } if folded == self.folded),
             "{event:?}"
         );
-        self.view = Some(self.expected.pairs());
+        self.snapshot = Some(self.expected.pairs());
     }
 
     fn step(&mut self) {
@@ -272,7 +272,7 @@ impl Run {
             32..36 => self.check_read(),
             36 => self.check_outline(),
             37 => self.check_scan(Store::scan, self.expected.pairs()),
-            _ => self.use_view(),
+            _ => self.use_snapshot(),
         }
     }
 
@@ -302,7 +302,7 @@ impl Run {
         assert_eq!(holes, []);
         self.expected.crash(found);
         assert_eq!(self.rig.store.synced(), self.synced, "a persisted write is lost");
-        (self.view, self.folded, self.chores) = (None, self.synced.folded, Chores::default());
+        (self.snapshot, self.folded, self.chores) = (None, self.synced.folded, Chores::default());
     }
 
     /// Stops the store in order, and reads it as `verify` does.
@@ -320,7 +320,7 @@ fn run(parts: Option<Partition>, seed: u64) {
     let mut run = Run {
         rig: Rig::new(parts, BUFFER_BYTES),
         expected: Expected::default(),
-        view: None,
+        snapshot: None,
         synced: Synced::default(),
         folded: SeqNum::ZERO,
         chores: Chores::default(),

@@ -1,8 +1,8 @@
 //! Opens the *parts* of a store, and reads them as one. Each part is an embedded database, with its own
 //! journal, writing thread and merges. [`Partition`] says which keys it has.
 //!
-//! - P1. The store does one write or task at a time, which ends when all parts have ended their shares. Views
-//!   are taken in between.
+//! - P1. The store does one write or task at a time, which ends when all parts have ended their shares.
+//!   Snapshots are taken in between.
 //! - P2. Each part has a sync note, which is also written if the part has got nothing. The store counts the
 //!   lowest positions. So after a crash, the other parts repeat some work, which changes nothing.
 //! - P3. Damage in one part is damage of the store, unless it is a flaw (`flaws.rs`).
@@ -21,7 +21,7 @@ use super::embedded::{Caches, Embedded, MergedBy, VerifiedBinaries, is_damage};
 use super::files::StoreFiles;
 use super::large::LargeValues;
 use super::overlap;
-use super::view::{DatabaseView, View};
+use super::snapshot::{DatabaseSnapshot, Snapshot};
 use super::walk::Walk;
 use crate::data_dir::sync_dir;
 use crate::limits::STORE_LONG_READ_BYTES;
@@ -40,7 +40,7 @@ pub(super) enum ReadTask {
     Values { id: u64, keys: Arc<[Key]> },
     Binary { id: u64, hash: [u8; 32], offset: u64 },
     Page { id: u64, after: Arc<[u8]> },
-    PageOfView { id: u64, view: View, after: Arc<[u8]> },
+    PageOfSnapshot { id: u64, snapshot: Snapshot, after: Arc<[u8]> },
     Selection { id: u64, selection: Selection },
 }
 
@@ -64,7 +64,7 @@ impl Parts {
         caches: Caches,
     ) -> Result<Self, NodeError> {
         let merged_by = if parts.is_some() { MergedBy::Node } else { MergedBy::Database };
-        let (partition, view) = (parts.unwrap_or_default(), DatabaseView::default());
+        let (partition, snapshot) = (parts.unwrap_or_default(), DatabaseSnapshot::default());
         let caches = Caches {
             block_bytes: caches.block_bytes / partition.parts() as u64,
             open_files: (caches.open_files / partition.parts()).max(OPEN_FILES_LEAST),
@@ -77,7 +77,7 @@ impl Parts {
             Ok(Embedded {
                 store: path.to_owned(),
                 large: large.clone(),
-                view: view.clone(),
+                snapshot: snapshot.clone(),
                 room: Arc::clone(&room),
                 ..opened
             })
@@ -149,7 +149,7 @@ impl Parts {
         | ReadTask::Binary { id, .. }
         | ReadTask::Page { id, .. }
         | ReadTask::Selection { id, .. }
-        | ReadTask::PageOfView { id, .. }) = task;
+        | ReadTask::PageOfSnapshot { id, .. }) = task;
 
         self.try_read(task, verified).or_else(|error| {
             Ok(KeyValueEvent::Unreadable { id, hole: None, damage: self.damage_of(error)? })
@@ -202,7 +202,9 @@ impl Parts {
             ReadTask::Selection { id, selection } => {
                 KeyValueEvent::Page { id, page: selection.page(self)? }
             }
-            ReadTask::PageOfView { id, view, after } => self.scanned(id, view.page(&after)?),
+            ReadTask::PageOfSnapshot { id, snapshot, after } => {
+                self.scanned(id, snapshot.page(&after)?)
+            }
         })
     }
 
@@ -226,7 +228,8 @@ impl Parts {
             Ok(page) => return KeyValueEvent::Page { id, page },
             Err(hole) => hole,
         };
-        // The hole of a view may be in a value that the store has replaced since. A read of the key tells.
+        // The hole of a snapshot may be in a value that the store has replaced since. A read of the key
+        // tells.
         let error = match hole.key() {
             Some(key) => self.get(key).err(),
             None => Some(

@@ -26,8 +26,8 @@ pub(super) enum WriteTask {
         last_entry: u64,
     },
     SetBookmark(Vec<u8>),
-    KeepView,
-    DropView,
+    KeepSnapshot,
+    DropSnapshot,
 }
 
 type Written = Result<KeyValueEvent, NodeError>;
@@ -166,12 +166,12 @@ impl Writers {
             WriteTask::SetBookmark(bookmark) => {
                 return first.set_bookmark(&bookmark).map(|()| None).map_err(first.failed());
             }
-            WriteTask::KeepView => {
-                first.view.keep(&self.parts.all);
-                return Ok(Some(KeyValueEvent::ViewKept { folded: self.folded }));
+            WriteTask::KeepSnapshot => {
+                first.snapshot.keep(&self.parts.all);
+                return Ok(Some(KeyValueEvent::SnapshotKept { folded: self.folded }));
             }
-            WriteTask::DropView => {
-                first.view.drop_view();
+            WriteTask::DropSnapshot => {
+                first.snapshot.drop_snapshot();
                 return Ok(None);
             }
         };

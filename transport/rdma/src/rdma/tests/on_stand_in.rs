@@ -277,7 +277,7 @@ fn a_withdrawn_region_is_not_announced() {
         pair.node.transport.post_write(pair.to_peer, to, Source::bytes(&[1]), None).unwrap();
     };
 
-    // The notes about the region wait, each behind a write whose target the node has to ask for.
+    // The control messages about the region wait, each behind a write whose target the node has to ask for.
     let machine = pair.machine.clone();
     hold_up_node(&mut pair, 2 << 20);
     let memory = Arc::new(HeapMemory::new(4096));
@@ -290,7 +290,7 @@ fn a_withdrawn_region_is_not_announced() {
     pair.write(region, 1);
     pair.run_until("the revocation", |_| Arc::strong_count(&memory) == 1);
     drop(held);
-    pair.run_until("the notes", |pair| {
+    pair.run_until("the controls", |pair| {
         assert_eq!(pair.peer.link(pair.to_node).remote(region), None, "the key is not valid");
         pair.node.link(pair.to_peer).is_empty()
     });

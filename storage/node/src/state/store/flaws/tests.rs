@@ -42,8 +42,8 @@ fn damaged_store(parts: usize, pairs: &[Pair], texts: &[&str]) -> Rig {
         }
     }
     rig.crash();
-    rig.store.keep_view();
-    assert!(matches!(rig.next_event(), KeyValueEvent::ViewKept { .. }));
+    rig.store.keep_snapshot();
+    assert!(matches!(rig.next_event(), KeyValueEvent::SnapshotKept { .. }));
     rig
 }
 
@@ -69,7 +69,7 @@ fn find_and_mend(parts: usize, len: usize) {
     assert!(findings(&rig).iter().all(|finding| matches!(finding, Finding::Flawed(_))));
     assert_eq!(damaged_keys(&rig), keys);
 
-    for scan in [Store::scan, Store::scan_view] {
+    for scan in [Store::scan, Store::scan_snapshot] {
         let (found, holes) = rig.scan(scan, Key::default());
         assert!(found == [0, 3, 4].map(|index| pairs[index].clone()) && holes.len() == 2);
         assert!(holes[0].is_filled_by(&pairs[1]) && holes[1].is_filled_by(&pairs[2]));
@@ -140,7 +140,7 @@ fn a_damaged_table_file_is_a_hole_up_to_the_next_kind_of_keys() {
     let mut rig = damaged_store(2, &pairs, &["<150/1>"]);
     assert!(matches!(findings(&rig)[..], [Finding::Damaged(_)]));
 
-    for scan in [Store::scan, Store::scan_view] {
+    for scan in [Store::scan, Store::scan_snapshot] {
         let (found, holes) = rig.scan(scan, Key::default());
         let before = found.len() - 9;
         assert!(before > 50 && found == [&pairs[..before], &pairs[300..]].concat());

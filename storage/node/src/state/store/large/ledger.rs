@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn an_empty_segment_waits_only_for_earlier_readers_that_may_need_it() {
         let mut ledger = ledger(&[10, 10, 10]);
-        let (view, early) = (ledger.begin_read(SegmentId(1)), ledger.begin_read(Ledger::ALL));
+        let (snapshot, early) = (ledger.begin_read(SegmentId(1)), ledger.begin_read(Ledger::ALL));
         ledger.change_use(SegmentId(1), -10);
         ledger.change_use(SegmentId(2), -10);
         ledger.begin_read(Ledger::ALL);
@@ -164,7 +164,7 @@ mod tests {
 
         ledger.end_read(early);
         assert_eq!(ledger.unneeded(), [SegmentId(2)]);
-        ledger.end_read(view);
+        ledger.end_read(snapshot);
         assert_eq!(ledger.unneeded(), [SegmentId(1), SegmentId(2)]);
     }
 

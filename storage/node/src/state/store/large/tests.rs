@@ -1,6 +1,6 @@
-//! Runs random steps of the writer, the keeper and a view on real files, and compares the store with a model.
-//! Values and segments are tiny, so that many segments come and go. No thread runs, so a seed decides how
-//! these steps interleave.
+//! Runs random steps of the writer, the keeper and a snapshot on real files, and compares the store with a
+//! model. Values and segments are tiny, so that many segments come and go. No thread runs, so a seed decides
+//! how these steps interleave.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -37,8 +37,8 @@ struct Fixture {
     /// Where the next piece goes.
     end: (SegmentId, u32),
     expected: Expected,
-    /// What the view should have.
-    view: Option<Vec<Pair>>,
+    /// What the snapshot should have.
+    snapshot: Option<Vec<Pair>>,
     /// The moves that the keeper has read, and that are not written yet.
     moves: Vec<Move>,
     writes: u64,
@@ -82,7 +82,7 @@ impl Fixture {
             segments,
             end,
             expected,
-            view: None,
+            snapshot: None,
             moves: Vec::new(),
             writes: 0,
             dir,
@@ -158,10 +158,13 @@ impl Fixture {
         !self.moves.is_empty()
     }
 
-    fn check_and_drop_view(&mut self) {
-        let (Some(expected), view) = (self.view.take(), &self.parts.first().view) else { return };
-        assert!(view.current().page(&Key::default()).unwrap().unwrap().items == expected);
-        view.drop_view();
+    fn check_and_drop_snapshot(&mut self) {
+        let (Some(expected), snapshot) = (self.snapshot.take(), &self.parts.first().snapshot)
+        else {
+            return;
+        };
+        assert!(snapshot.current().page(&Key::default()).unwrap().unwrap().items == expected);
+        snapshot.drop_snapshot();
     }
 
     fn check(&self) {
@@ -187,10 +190,10 @@ fn run(seed: u64) {
             190..215 => fixture.free(),
             215..240 => drop(fixture.move_some()),
             240..244 => {
-                fixture.parts.first().view.keep(&fixture.parts.all);
-                fixture.view = Some(fixture.expected.pairs());
+                fixture.parts.first().snapshot.keep(&fixture.parts.all);
+                fixture.snapshot = Some(fixture.expected.pairs());
             }
-            244..253 => fixture.check_and_drop_view(),
+            244..253 => fixture.check_and_drop_snapshot(),
             253.. => fixture.crash(),
         }
         if kind >= 190 {
@@ -198,7 +201,7 @@ fn run(seed: u64) {
         }
     }
 
-    fixture.check_and_drop_view();
+    fixture.check_and_drop_snapshot();
     fixture.free();
     while fixture.move_some() {}
     fixture.free();
@@ -214,7 +217,7 @@ fn run(seed: u64) {
 }
 
 #[test]
-fn values_read_back_and_garbage_is_freed_through_moves_views_and_crashes() {
+fn values_read_back_and_garbage_is_freed_through_moves_snapshots_and_crashes() {
     (0..3).for_each(run);
 }
 

@@ -106,7 +106,7 @@ impl Rig {
         }
     }
 
-    /// Reads all pages after a key, of the store or of its view.
+    /// Reads all pages after a key, of the store or of its snapshot.
     pub(crate) fn scan(
         &mut self,
         scan: fn(&mut Store, u64, Key),

@@ -47,7 +47,7 @@ fn read_pages(store: &mut Store, scan: fn(&mut Store, u64, Key), mut after: Key)
 }
 
 #[test]
-fn pages_views_and_lists_have_the_keys_of_all_parts_in_order() {
+fn pages_snapshots_and_lists_have_the_keys_of_all_parts_in_order() {
     for partition in [1, 3, 8].map(Partition::new) {
         let dir = tempfile::tempdir().unwrap();
         let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
@@ -64,13 +64,14 @@ fn pages_views_and_lists_have_the_keys_of_all_parts_in_order() {
         }
 
         // The backup reads one page, gets some keys from another node, and comes back.
-        store.keep_view();
+        store.keep_snapshot();
         next_event(&store);
         write_all(&mut store, 2);
-        store.scan_view(0, Key::default());
+        store.scan_snapshot(0, Key::default());
         next_event(&store);
         assert!(
-            read_pages(&mut store, Store::scan_view, contents[449].0.clone()) == contents[450..]
+            read_pages(&mut store, Store::scan_snapshot, contents[449].0.clone())
+                == contents[450..]
         );
 
         store.persist(5);

@@ -166,7 +166,7 @@ impl World {
     /// Sends short messages, each of which takes a slot of the peer. The peer may do the same meanwhile.
     fn use_up_slots(&mut self, side: usize, lane: usize) {
         let sides = if self.rng.bool() { side..side + 1 } else { 0..2 };
-        for _ in 0..self.rng.u32(..2 * verbs::NOTES_DEPTH) {
+        for _ in 0..self.rng.u32(..2 * verbs::CONTROL_DEPTH) {
             for side in sides.clone() {
                 self.send(side, lane, 4);
                 self.machines[side].endpoint.flush();

@@ -1,5 +1,5 @@
-//! Plans the *view*, the root directory that a function sees, and the steps that build it. To *show* a file
-//! or directory of the host means to bind-mount it into the view.
+//! Plans the root directory that a function sees, and the steps that build it. To *show* a file
+//! or directory of the host means to bind-mount it into the root directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{CStr, CString};
@@ -71,7 +71,7 @@ impl Step {
 }
 
 /// The root directory of one process.
-pub(crate) struct FileSystemView {
+pub(crate) struct SandboxRoot {
     /// Files that map the users and groups of a new user namespace, with their contents. `None` means that
     /// the process needs no such namespace.
     pub(crate) id_maps: Option<[(&'static CStr, CString); 3]>,
@@ -81,15 +81,15 @@ pub(crate) struct FileSystemView {
     pub(crate) program_steps: Vec<Step>,
     /// Directories that become read-only at the end, besides the root.
     pub(crate) read_only: Vec<CString>,
-    /// The directory in which the process starts, if the view has this directory.
+    /// The directory in which the process starts, if the root directory has this directory.
     pub(crate) start_directory: CString,
 }
 
-/// What the views of all functions have in common.
-pub(crate) struct ViewOptions {
+/// What the root directories of all functions have in common.
+pub(crate) struct RootOptions {
     /// MiB that a function may have in temporary files. 0 means half of the machine's memory.
     pub(crate) temporary_mib: u32,
-    /// Whether this host lets the view have a `/proc` with the function's own processes only.
+    /// Whether this host lets the root directory have a `/proc` with the function's own processes only.
     pub(crate) has_own_processes: bool,
     /// The user that functions become, if they become another one.
     pub(crate) new_user: Option<u32>,
@@ -101,7 +101,7 @@ pub(crate) struct ViewOptions {
 /// The most files and directories that a function may have in `/tmp`.
 const TEMPORARY_FILES_MAX: u32 = 100_000;
 
-/// Collects the steps of a view.
+/// Collects the steps of a root directory.
 #[derive(Default)]
 struct Plan {
     steps: Vec<Step>,
@@ -111,16 +111,16 @@ struct Plan {
     read_only: Vec<CString>,
 }
 
-/// A file or directory that the view shows.
+/// A file or directory that the root directory shows.
 struct ShownPath {
     /// The real path on the host.
     outside: PathBuf,
-    /// The path in the view.
+    /// The path in the root directory.
     inside: PathBuf,
 }
 
-/// The view of all functions, without a program.
-pub(crate) fn make_view(options: &ViewOptions, snapshot: &Snapshot) -> io::Result<FileSystemView> {
+/// The root directory of all functions, without a program.
+pub(crate) fn make_root(options: &RootOptions, snapshot: &Snapshot) -> io::Result<SandboxRoot> {
     let mut plan = Plan::default();
     for path in paths::PROGRAMS {
         plan.show_or_link(Path::new(path))?;
@@ -154,7 +154,7 @@ pub(crate) fn make_view(options: &ViewOptions, snapshot: &Snapshot) -> io::Resul
     });
 
     let start_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    Ok(FileSystemView {
+    Ok(SandboxRoot {
         id_maps,
         steps: plan.steps,
         program_steps: Vec::new(),
@@ -163,8 +163,8 @@ pub(crate) fn make_view(options: &ViewOptions, snapshot: &Snapshot) -> io::Resul
     })
 }
 
-impl FileSystemView {
-    /// Adds the program that is run to the view: one file, or the directory of a script.
+impl SandboxRoot {
+    /// Adds the program that is run to the root directory: one file, or the directory of a script.
     pub(crate) fn with_program(self, program: &Path) -> io::Result<Self> {
         let mut plan = Plan::default();
         plan.show(program, Access::Read)?;
@@ -201,8 +201,8 @@ impl Plan {
         Ok(())
     }
 
-    /// Shows a directory. If the path is a link, the view gets the same link instead. A path that does not
-    /// exist is skipped.
+    /// Shows a directory. If the path is a link, the root directory gets the same link instead. A path that
+    /// does not exist is skipped.
     fn show_or_link(&mut self, path: &Path) -> io::Result<()> {
         match fs::read_link(path) {
             Ok(target) => self.make_link(&target, path),
@@ -217,7 +217,7 @@ impl Plan {
     }
 
     /// Shows a path of the settings. If the path leads through a link in a directory that is shown already,
-    /// the view has that link, too. Then the file is shown where the link leads.
+    /// the root directory has that link, too. Then the file is shown where the link leads.
     fn show_opened(&mut self, target: &Target, access: Access) -> io::Result<()> {
         let way = Way::follow(&target.named, &|path| {
             let shown = self.shown.iter().rev().find(|shown| path.starts_with(&shown.inside))?;
@@ -293,10 +293,10 @@ impl Plan {
         self.make_link(Path::new("/run"), Path::new("/var/run"))
     }
 
-    /// Mounts something empty over each path, wherever the view shows it. `new_user` is the user that
-    /// functions become.
+    /// Mounts something empty over each path, wherever the root directory shows it. `new_user` is the user
+    /// that functions become.
     fn hide(&mut self, paths: &[PathBuf], new_user: Option<u32>) -> io::Result<()> {
-        // The paths in the view, and whether each is a directory.
+        // The paths in the root directory, and whether each is a directory.
         let mut hidden_inside: BTreeMap<PathBuf, bool> = BTreeMap::new();
         for real in paths::real_paths(paths) {
             for ShownPath { outside, inside } in &self.shown {

@@ -1,5 +1,5 @@
-//! What running nodes say about their hosts. A node writes its note only when that changes. Nothing that is
-//! stored depends on a note, so one that cannot be read is left out.
+//! What running nodes say about their hosts. A node writes its node info only when that changes. Nothing that
+//! is stored depends on a node info, so one that cannot be read is left out.
 
 use halfmoon_wire::{NodeId, Role};
 use serde::de::DeserializeOwned;
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{CasError, ClusterError, MetaStore, nodes, typed};
 
-/// A kind of note.
-pub trait Note: Serialize + DeserializeOwned + Clone + Default + PartialEq {
+/// A kind of node info.
+pub trait NodeInfo: Serialize + DeserializeOwned + Clone + Default + PartialEq {
     /// The prefix of its keys.
     const PREFIX: &str;
 }
 
-/// The note of any node about its host.
+/// The node info of any node about its host.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Host {
@@ -23,38 +23,39 @@ pub struct Host {
     pub core: Option<(String, usize)>,
 }
 
-impl Note for Host {
+impl NodeInfo for Host {
     const PREFIX: &str = "hosts/";
 }
 
-/// A note counts for as long as its process is published.
+/// A node info counts for as long as its process is published.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Signed<T> {
     pid: u32,
-    note: T,
+    #[serde(rename = "note")]
+    info: T,
 }
 
-/// Keeps the note of one node in the store.
+/// Keeps the node info of one node in the store.
 #[derive(Debug)]
 pub struct Writer<T> {
     key: String,
     written: Option<T>,
 }
 
-impl<T: Note> Writer<T> {
+impl<T: NodeInfo> Writer<T> {
     /// The writer of this process.
     #[must_use]
     pub fn new(role: Role, node: NodeId) -> Self {
         Self { key: key::<T>(role, node), written: None }
     }
 
-    /// Writes the note, unless it was written last. An empty one is deleted. Blocks.
-    pub fn keep(&mut self, store: &dyn MetaStore, note: T) -> Result<(), ClusterError> {
-        if self.written.take_if(|written| *written != note).is_none() && self.written.is_some() {
+    /// Writes the node info, unless it was written last. An empty one is deleted. Blocks.
+    pub fn keep(&mut self, store: &dyn MetaStore, info: T) -> Result<(), ClusterError> {
+        if self.written.take_if(|written| *written != info).is_none() && self.written.is_some() {
             return Ok(());
         }
-        if note != T::default() {
-            typed::put(store, &self.key, &Signed { pid: std::process::id(), note: note.clone() })?;
+        if info != T::default() {
+            typed::put(store, &self.key, &Signed { pid: std::process::id(), info: info.clone() })?;
         } else if let Some(entry) = store.get(&self.key)? {
             match store.delete(&self.key, entry.revision) {
                 Ok(()) => {}
@@ -64,22 +65,22 @@ impl<T: Note> Writer<T> {
                 Err(CasError::Conflict { .. }) => return Ok(()),
             }
         }
-        self.written = Some(note);
+        self.written = Some(info);
         Ok(())
     }
 
-    /// Makes the next [`Self::keep`] ask the store, which may have lost the note.
+    /// Makes the next [`Self::keep`] ask the store, which may have lost the node info.
     pub fn forget(&mut self) {
         self.written = None;
     }
 }
 
-fn key<T: Note>(role: Role, node: NodeId) -> String {
+fn key<T: NodeInfo>(role: Role, node: NodeId) -> String {
     format!("{}{}-{node}", T::PREFIX, role.name())
 }
 
-/// The notes of all published nodes. Blocks.
-pub fn list<T: Note>(store: &dyn MetaStore) -> Result<Vec<(Role, NodeId, T)>, ClusterError> {
+/// The node infos of all published nodes. Blocks.
+pub fn list<T: NodeInfo>(store: &dyn MetaStore) -> Result<Vec<(Role, NodeId, T)>, ClusterError> {
     let stored = store.list(T::PREFIX)?;
     if stored.is_empty() {
         return Ok(Vec::new());
@@ -87,8 +88,8 @@ pub fn list<T: Note>(store: &dyn MetaStore) -> Result<Vec<(Role, NodeId, T)>, Cl
     let note_of = |node: nodes::NodeEntry| {
         let wanted = key::<T>(node.role(), node.node());
         let (_, entry) = stored.iter().find(|(key, _)| *key == wanted)?;
-        let Signed { pid, note } = serde_json::from_slice(&entry.value).ok()?;
-        (pid == node.pid).then_some((node.role(), node.node(), note))
+        let Signed { pid, info } = serde_json::from_slice(&entry.value).ok()?;
+        (pid == node.pid).then_some((node.role(), node.node(), info))
     };
     Ok(nodes::list(store)?.into_iter().filter_map(note_of).collect())
 }

@@ -1,13 +1,13 @@
-//! The *question* of a step. A replay finds a recorded answer by its place. If a mended loop begins one
+//! The *argument hash* of a step. A replay finds a recorded answer by its place. If a mended loop begins one
 //! element earlier, each element would get the answer of its neighbour. So a step says what it has answered.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{DecodeError, Reader, Writer, broken};
 
-/// This kind comes before that of a step whose question is only for other versions.
+/// This kind comes before that of a step whose argument hash is only for other versions.
 const KIND: u8 = 36;
-/// The same for any other question. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+/// The same for any other argument hash. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
 const KIND_WITH_OWN: u8 = 48;
 
 /// JSON with more levels counts as bytes. No SDK writes it.
@@ -15,7 +15,7 @@ const DEPTH_MAX: usize = 128;
 
 /// What a function has asked for with one step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Question {
+pub struct ArgumentHash {
     /// A hash of the arguments that another version has to repeat. `None`: any will do.
     pub digest: Option<u64>,
     /// The beginning of the function's version.
@@ -24,12 +24,12 @@ pub struct Question {
     pub own: Option<u64>,
 }
 
-impl Question {
-    /// Whether the recorded answer to this question counts for `now`.
+impl ArgumentHash {
+    /// Whether the answer that was recorded with this hash counts for `now`.
     #[must_use]
     pub fn answers(self, now: Self) -> bool {
         let compared = match self.version == now.version {
-            true => self.own.zip(now.own).filter(|_| !broken!(OwnQuestionsPass)),
+            true => self.own.zip(now.own).filter(|_| !broken!(OwnHashesPass)),
             false => self.digest.zip(now.digest),
         };
         compared.is_none_or(|(recorded, now)| recorded == now)
@@ -46,7 +46,7 @@ impl Question {
         }
     }
 
-    /// Parses a question, if one comes next.
+    /// Parses an argument hash, if one comes next.
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Option<Self>, DecodeError> {
         if !matches!(reader.rest().first(), Some(&(KIND | KIND_WITH_OWN))) {
             return Ok(None);
@@ -119,8 +119,10 @@ fn take_parts(rest: &mut &[u8], is_object: bool, levels: usize) -> Option<u64> {
         let part = take_json(rest, levels)?;
         digest = match is_object {
             true if !take_byte(rest, b':') => return None,
-            true => digest.wrapping_add(Question::digest_of_both(part, take_json(rest, levels)?)),
-            false => Question::digest_of_both(digest, part),
+            true => {
+                digest.wrapping_add(ArgumentHash::digest_of_both(part, take_json(rest, levels)?))
+            }
+            false => ArgumentHash::digest_of_both(digest, part),
         };
         if !take_byte(rest, b',') {
             return take_byte(rest, end).then_some(digest);
@@ -138,7 +140,7 @@ mod tests {
 
     #[test]
     fn only_the_order_of_members_and_the_spaces_between_them_do_not_count() {
-        let digest = |text: &str| Question::digest_of(text.as_bytes());
+        let digest = |text: &str| ArgumentHash::digest_of(text.as_bytes());
         assert_eq!(
             digest(r#"[{"a":1,"b":{"c":"}\",","d":[]}},{}]"#),
             digest(r#"[ {"b": {"d": [ ], "c": "}\","}, "a": 1 }, {} ] "#)
@@ -170,19 +172,19 @@ mod tests {
 
     #[test]
     fn each_version_is_compared_by_its_own_hash() {
-        let recorded = Question { digest: Some(1), version: 1, own: Some(1) };
-        assert!(recorded.answers(Question { digest: Some(2), ..recorded }));
-        assert!(recorded.answers(Question { own: None, ..recorded }));
-        assert!(!recorded.answers(Question { own: Some(2), ..recorded }));
-        assert!(recorded.answers(Question { version: 2, own: Some(2), ..recorded }));
-        assert!(!recorded.answers(Question { version: 2, digest: Some(2), ..recorded }));
+        let recorded = ArgumentHash { digest: Some(1), version: 1, own: Some(1) };
+        assert!(recorded.answers(ArgumentHash { digest: Some(2), ..recorded }));
+        assert!(recorded.answers(ArgumentHash { own: None, ..recorded }));
+        assert!(!recorded.answers(ArgumentHash { own: Some(2), ..recorded }));
+        assert!(recorded.answers(ArgumentHash { version: 2, own: Some(2), ..recorded }));
+        assert!(!recorded.answers(ArgumentHash { version: 2, digest: Some(2), ..recorded }));
     }
 
     #[test]
     #[cfg(feature = "mutants")]
     fn each_planted_bug_is_found() {
         broken::assert_found(&[
-            ("OwnQuestionsPass", each_version_is_compared_by_its_own_hash),
+            ("OwnHashesPass", each_version_is_compared_by_its_own_hash),
             (
                 "OrderOfMembersCounts",
                 only_the_order_of_members_and_the_spaces_between_them_do_not_count,
@@ -191,14 +193,14 @@ mod tests {
     }
 
     #[test]
-    fn each_form_of_a_question_is_parsed_again() {
+    fn each_form_of_an_argument_hash_is_parsed_again() {
         for (digest, own) in [(Some(1), None), (None, Some(2)), (Some(1), Some(2))] {
-            let (question, mut bytes) = (Question { digest, version: 3, own }, Vec::new());
-            question.encode(&mut Writer(&mut bytes));
-            let mut reader = Reader::new(&bytes, "question");
+            let (argument_hash, mut bytes) = (ArgumentHash { digest, version: 3, own }, Vec::new());
+            argument_hash.encode(&mut Writer(&mut bytes));
+            let mut reader = Reader::new(&bytes, "argument hash");
             assert_eq!(
-                (Question::decode(&mut reader), reader.rest()),
-                (Ok(Some(question)), &[][..])
+                (ArgumentHash::decode(&mut reader), reader.rest()),
+                (Ok(Some(argument_hash)), &[][..])
             );
         }
     }

@@ -1,5 +1,5 @@
-//! Merges the *views* that storage nodes keep for a backup into the whole state of the cluster. A view is the
-//! state of one node as it was at one moment.
+//! Merges the *snapshots* that storage nodes keep for a backup into the whole state of the cluster. A
+//! snapshot is the state of one node as it was at one moment.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -10,26 +10,26 @@ use halfmoon_wire::{Hello, Incarnation, NodeId, Role, SeqNum, StateReply};
 use crate::copy::{CopyStep, PageError, StateCopy};
 use crate::state::{Hole, Put};
 
-/// Merges views. Each key is taken from as many nodes as a new member would copy it from. So the result has
-/// every write that a quorum has acknowledged. This type does no I/O: the owner of the lanes sends the
+/// Merges snapshots. Each key is taken from as many nodes as a new member would copy it from. So the result
+/// has every write that a quorum has acknowledged. This type does no I/O: the owner of the lanes sends the
 /// requests.
 #[derive(Debug)]
-pub struct MergedViews {
+pub struct MergedSnapshots {
     copy: StateCopy,
-    /// The lane of each node whose view can still be read.
+    /// The lane of each node whose snapshot can still be read.
     lanes: BTreeMap<NodeId, LaneId>,
-    /// How many views each key is taken from.
+    /// How many snapshots each key is taken from.
     needed: usize,
 }
 
-impl MergedViews {
-    /// Merges the views of these nodes, each with its lane. The first `needed` views are read. The others are
-    /// used only if one of those fails.
+impl MergedSnapshots {
+    /// Merges the snapshots of these nodes, each with its lane. The first `needed` snapshots are read. The
+    /// others are used only if one of those fails.
     #[must_use]
-    pub fn new(views: &[(NodeId, LaneId)], needed: usize, now: Instant) -> Self {
-        let nodes = views.iter().map(|(node, _)| *node).collect();
-        let copy = StateCopy::of_views(nodes, needed, now);
-        Self { copy, lanes: views.iter().copied().collect(), needed }
+    pub fn new(snapshots: &[(NodeId, LaneId)], needed: usize, now: Instant) -> Self {
+        let nodes = snapshots.iter().map(|(node, _)| *node).collect();
+        let copy = StateCopy::of_snapshots(nodes, needed, now);
+        Self { copy, lanes: snapshots.iter().copied().collect(), needed }
     }
 
     /// Returns the next request and its lane. The caller calls this until there is none.
@@ -45,11 +45,11 @@ impl MergedViews {
                     if let Some(lane) = lane {
                         let (role, incarnation) = (Role::Storage, Incarnation(0));
                         let hello = Hello { cluster: 0, role, node, incarnation };
-                        // Each view sends all of its pages, and none is read far ahead.
+                        // Each snapshot sends all of its pages, and none is read far ahead.
                         self.copy.lane_up(lane, &hello, false, now);
                     }
                 }
-                // The lane stays open. Closing it would end the view, which may be needed again.
+                // The lane stays open. Closing it would end the snapshot, which may be needed again.
                 CopyStep::Close(_) | CopyStep::ReadOwn { .. } => {}
             }
         }
@@ -71,7 +71,7 @@ impl MergedViews {
         self.copy.add_page(lane, token, reply, now)
     }
 
-    /// Notes that a lane is down, so its view is gone. Returns whether enough views are left.
+    /// Notes that a lane is down, so its snapshot is gone. Returns whether enough snapshots are left.
     pub fn lane_down(&mut self, lane: LaneId, now: Instant) -> bool {
         self.lanes.retain(|_, other| *other != lane);
         self.copy.lane_down(lane, now);
@@ -84,7 +84,7 @@ impl MergedViews {
         self.copy.next()
     }
 
-    /// The hole that no view can fill, once each view was tried with the others.
+    /// The hole that no snapshot can fill, once each snapshot was tried with the others.
     #[must_use]
     pub fn lasting_hole(&self) -> Option<&Hole> {
         let (hole, tries) = self.copy.obstacle()?;

@@ -12,13 +12,13 @@ fn failure() -> Failure {
 
 /// An engine, and the engines 1 and 2 beside it.
 struct Engines {
-    own: Blame,
-    others: [Blame; 2],
+    own: StartProbes,
+    others: [StartProbes; 2],
 }
 
 impl Engines {
     fn new() -> Self {
-        let mut engines = Self { own: Blame::default(), others: Default::default() };
+        let mut engines = Self { own: StartProbes::default(), others: Default::default() };
         engines.own.note_deployed(&[PROGRAM].into());
         engines.exchange([None; 2], Duration::ZERO);
         engines
@@ -28,12 +28,12 @@ impl Engines {
     fn exchange(&mut self, answers: [Option<bool>; 2], now: Duration) {
         for (other, answer) in self.others.iter_mut().zip(answers) {
             let open = other.hear(&[(NodeId(0), self.own.say())], now);
-            if let ([question], Some(answer)) = (&open[..], answer) {
-                other.note_start(question.version, answer);
+            if let ([probe], Some(answer)) = (&open[..], answer) {
+                other.note_start(probe.version, answer);
             }
-            assert!(!other.say().has_questions(), "a try asks nobody");
+            assert!(!other.say().has_probes(), "a try asks nobody");
         }
-        let notes = (1..).map(NodeId).zip(self.others.iter().map(Blame::say));
+        let notes = (1..).map(NodeId).zip(self.others.iter().map(StartProbes::say));
         self.own.hear(&Vec::from_iter(notes), now);
     }
 
@@ -62,7 +62,7 @@ fn a_program_is_declined_if_any_other_engine_starts_it() {
     assert_eq!(verdicts([None, Some(true)], &[0, 61, 900]), [Open, Elsewhere, Elsewhere]);
     assert_eq!(verdicts([Some(false); 2], &[0, 1, 61, 500]), [Open, Nowhere, Nowhere, Open]);
     assert_eq!(verdicts([Some(false), None], &[0, 19, 20]), [Open, Open, Nowhere]);
-    assert_eq!(Blame::default().judge(PROGRAM, failure(), 1, Duration::ZERO), Nowhere);
+    assert_eq!(StartProbes::default().judge(PROGRAM, failure(), 1, Duration::ZERO), Nowhere);
 }
 
 #[test]

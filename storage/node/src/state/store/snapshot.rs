@@ -1,9 +1,9 @@
-//! The *view* that the embedded database keeps for a backup: its contents as they were at one moment. As long
-//! as there is a view, the files of that moment stay on the disk.
+//! The *snapshot* that the embedded database keeps for a backup: its contents as they were at one moment. As
+//! long as there is a snapshot, the files of that moment stay on the disk.
 //!
 //! A snapshot of the database would also keep each later write buffer in memory, and each later file on the
-//! disk. So a view consists of iterators, which keep only what they read from. They cannot go back, and so
-//! the view remembers as much as a backup may ask for again.
+//! disk. So a snapshot consists of iterators, which keep only what they read from. They cannot go back, and
+//! so the snapshot remembers as much as a backup may ask for again.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -23,19 +23,19 @@ use crate::state::scan::{Page, Pair};
 /// merged. When it asks, it has less than two pages that are not merged (`Feed::next_request`).
 const REPEATED_BYTES_MAX: usize = 2 * SCAN_PAGE_BYTES;
 
-/// The most sections in a range of keys. If a backup loses a node, it begins to read another view in the
+/// The most sections in a range of keys. If a backup loses a node, it begins to read another snapshot in the
 /// middle. That passes over the keys of one section, which has a GiB in a store of a TiB.
 const SECTIONS_MAX: usize = 1024;
 
-/// At most one view, shared between the database's threads.
+/// At most one snapshot, shared between the database's threads.
 #[derive(Clone, Default)]
-pub(super) struct DatabaseView(Arc<Mutex<View>>);
+pub(super) struct DatabaseSnapshot(Arc<Mutex<Snapshot>>);
 
-/// The handle of one view. It is empty if none is kept.
+/// The handle of one snapshot. It is empty if none is kept.
 #[derive(Clone, Default)]
-pub(super) struct View(Option<Arc<(Mutex<Cursor>, Pin)>>);
+pub(super) struct Snapshot(Option<Arc<(Mutex<Cursor>, Pin)>>);
 
-/// How far a view was read.
+/// How far a snapshot was read.
 #[derive(Default)]
 struct Cursor {
     /// Requests have to begin after this key, or a later one. `None`: a read has failed, and the iterators
@@ -46,36 +46,36 @@ struct Cursor {
     unread: Walk,
 }
 
-impl DatabaseView {
-    /// Keeps the current contents as the view, in place of an earlier one.
+impl DatabaseSnapshot {
+    /// Keeps the current contents as the snapshot, in place of an earlier one.
     pub(super) fn keep(&self, parts: &[Embedded]) {
         let large = &parts[0].large;
         let pin = large.pin_upto(large.newest_used());
-        self.replace(View(Some(Arc::new((Mutex::new(Cursor::new(parts)), pin)))));
+        self.replace(Snapshot(Some(Arc::new((Mutex::new(Cursor::new(parts)), pin)))));
     }
 
-    /// Drops the view. That may delete many files.
-    pub(super) fn drop_view(&self) {
-        self.replace(View::default());
+    /// Drops the snapshot. That may delete many files.
+    pub(super) fn drop_snapshot(&self) {
+        self.replace(Snapshot::default());
     }
 
     pub(super) fn is_kept(&self) -> bool {
         lock(&self.0).0.is_some()
     }
 
-    pub(super) fn current(&self) -> View {
+    pub(super) fn current(&self) -> Snapshot {
         lock(&self.0).clone()
     }
 
-    /// The earlier view is dropped after the lock, which the main thread takes, too.
-    fn replace(&self, view: View) -> View {
-        std::mem::replace(&mut lock(&self.0), view)
+    /// The earlier snapshot is dropped after the lock, which the main thread takes, too.
+    fn replace(&self, snapshot: Snapshot) -> Snapshot {
+        std::mem::replace(&mut lock(&self.0), snapshot)
     }
 }
 
-impl View {
-    /// Reads the first page after a key. If the view does not have that any more, the page is empty, and is
-    /// not the last one.
+impl Snapshot {
+    /// Reads the first page after a key. If the snapshot does not have that any more, the page is empty, and
+    /// is not the last one.
     pub(super) fn page(&self, after: &Arc<[u8]>) -> fjall::Result<Result<Page, Hole>> {
         let Some((cursor, pin)) = self.0.as_deref() else { return Ok(Ok(Page::default())) };
         let mut cursor = lock(cursor);

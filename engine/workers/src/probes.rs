@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 /// How long the others may take to answer. After that, the program is blamed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// How long a question stands. Then it is asked anew, and the old verdict holds meanwhile.
+/// How long a probe stands. Then it is asked anew, and the old verdict holds meanwhile.
 const ASKED_FOR: Duration = Duration::from_secs(60);
 /// How long an engine that has started a program may be silent (B3). A host reboots in this time.
 const TRUSTED_FOR: Duration = Duration::from_secs(600);
@@ -29,14 +29,15 @@ const DECLINED_KEPT_FOR: Duration = Duration::from_secs(3600);
 const TRY_AFTER: Duration = Duration::from_secs(4);
 /// The most programs that are asked about at once. A host may lack the runtime of all bundles. Further
 /// programs are blamed themselves.
-const QUESTIONS_MAX: usize = 256;
+const PROBES_MAX: usize = 256;
 
 /// What one engine tells the others about its workers.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Starts {
-    questions: Vec<Question>,
-    /// For the id of each question of others, whether its program has started.
+    #[serde(rename = "questions")]
+    probes: Vec<StartProbe>,
+    /// For the id of each probe of others, whether its program has started.
     answers: Vec<(u64, bool)>,
     /// The roots that it [offers](halfmoon_host::offers), each with the engine that should attempt it.
     pub(crate) offered: Vec<(u128, u32)>,
@@ -47,9 +48,9 @@ pub struct Starts {
     pub(crate) memory_mib: u32,
 }
 
-/// The question whether a program starts.
+/// Asks whether a program starts.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Question {
+pub(crate) struct StartProbe {
     id: u64,
     pub(crate) version: Version,
     pub(crate) namespace: String,
@@ -73,7 +74,7 @@ pub(crate) struct Failure {
 }
 
 struct Asked {
-    question: Question,
+    probe: StartProbe,
     since: Duration,
     failure: Failure,
     verdict: Verdict,
@@ -85,17 +86,17 @@ struct Asked {
     tried: (Duration, Duration),
 }
 
-/// The questions of this engine, and its answers.
+/// The probes of this engine, and its answers.
 #[derive(Default)]
-pub(crate) struct Blame {
+pub(crate) struct StartProbes {
     asked: BTreeMap<Version, Asked>,
-    /// The questions of others by their ids, each with its answer.
-    tried: BTreeMap<u64, (Question, Option<bool>)>,
+    /// The probes of others by their ids, each with its answer.
+    tried: BTreeMap<u64, (StartProbe, Option<bool>)>,
     deployed: BTreeSet<Version>,
     has_others: bool,
 }
 
-impl Blame {
+impl StartProbes {
     /// Judges the failed start of a program that a call needs. `id` is random.
     pub(crate) fn judge(
         &mut self,
@@ -105,13 +106,13 @@ impl Blame {
         now: Duration,
     ) -> Verdict {
         self.forget_unneeded(now);
-        let is_full = self.asked.len() >= QUESTIONS_MAX && !self.asked.contains_key(&version);
+        let is_full = self.asked.len() >= PROBES_MAX && !self.asked.contains_key(&version);
         if is_full || broken!(ProgramAlwaysBlamed) {
             return Verdict::Nowhere;
         }
 
         let asked = self.asked.entry(version).or_insert_with(|| Asked {
-            question: Question { id, version, namespace: failure.function.namespace().to_owned() },
+            probe: StartProbe { id, version, namespace: failure.function.namespace().to_owned() },
             since: now,
             failure: failure.clone(),
             verdict: if self.has_others { Verdict::Open } else { Verdict::Nowhere },
@@ -144,7 +145,7 @@ impl Blame {
         self.answer(version, has_started);
     }
 
-    /// Answers the others' questions about a program.
+    /// Answers the others' probes about a program.
     pub(crate) fn answer(&mut self, version: Version, starts: bool) {
         for (_, answer) in self.tried.values_mut().filter(|(it, _)| it.version == version) {
             answer.get_or_insert(starts);
@@ -157,8 +158,8 @@ impl Blame {
         self.deployed.clone_from(deployed);
     }
 
-    /// Takes what all other engines say. Returns their questions that have no answer yet.
-    pub(crate) fn hear(&mut self, others: &[(NodeId, Starts)], now: Duration) -> Vec<Question> {
+    /// Takes what all other engines say. Returns their probes that have no answer yet.
+    pub(crate) fn hear(&mut self, others: &[(NodeId, Starts)], now: Duration) -> Vec<StartProbe> {
         self.has_others = !others.is_empty();
         self.forget_unneeded(now);
         for asked in self.asked.values_mut() {
@@ -166,21 +167,21 @@ impl Blame {
             asked.age(now);
         }
 
-        let questions = others.iter().flat_map(|(_, it)| it.questions.iter().take(QUESTIONS_MAX));
+        let probes = others.iter().flat_map(|(_, it)| it.probes.iter().take(PROBES_MAX));
         let before = std::mem::take(&mut self.tried);
-        let with_answer = |it: &Question| (it.clone(), before.get(&it.id).and_then(|it| it.1));
-        self.tried = questions.map(|question| (question.id, with_answer(question))).collect();
+        let with_answer = |it: &StartProbe| (it.clone(), before.get(&it.id).and_then(|it| it.1));
+        self.tried = probes.map(|probe| (probe.id, with_answer(probe))).collect();
         let open = self.tried.values().filter(|(_, answer)| answer.is_none());
-        open.map(|(question, _)| question.clone()).collect()
+        open.map(|(probe, _)| probe.clone()).collect()
     }
 
     /// The programs that have to be tried here again now (B4).
-    pub(crate) fn take_due(&mut self, now: Duration) -> Vec<Question> {
+    pub(crate) fn take_due(&mut self, now: Duration) -> Vec<StartProbe> {
         let is_due = |it: &&mut Asked| it.is_of_host() && now >= it.tried.0 + it.tried.1;
         let due = self.asked.values_mut().filter(is_due).filter(|_| !broken!(DeclinedForEver));
         let take = |asked: &mut Asked| {
             asked.tried = (now, ASKED_FOR.min(2 * asked.tried.1));
-            asked.question.clone()
+            asked.probe.clone()
         };
         due.map(take).collect()
     }
@@ -189,7 +190,7 @@ impl Blame {
     pub(crate) fn say(&self) -> Starts {
         let answers = self.tried.iter().filter_map(|(id, (_, answer))| Some((*id, (*answer)?)));
         Starts {
-            questions: self.asked.values().map(|it| it.question.clone()).collect(),
+            probes: self.asked.values().map(|it| it.probe.clone()).collect(),
             answers: answers.collect(),
             ..Starts::default()
         }
@@ -212,8 +213,7 @@ impl Blame {
 impl Asked {
     fn hear(&mut self, others: &[(NodeId, Starts)], now: Duration) {
         let saying = |answer| {
-            let says =
-                |(_, it): &&(NodeId, Starts)| it.answers.contains(&(self.question.id, answer));
+            let says = |(_, it): &&(NodeId, Starts)| it.answers.contains(&(self.probe.id, answer));
             Vec::from_iter(others.iter().filter(says).map(|(node, _)| *node))
         };
         let (able, unable) = (saying(true), saying(false));
@@ -235,7 +235,7 @@ impl Asked {
             self.verdict = Verdict::Nowhere;
         }
         if now >= self.since + ASKED_FOR {
-            (self.question.id, self.since) = (self.question.id.wrapping_add(1), now);
+            (self.probe.id, self.since) = (self.probe.id.wrapping_add(1), now);
         }
     }
 
@@ -244,7 +244,7 @@ impl Asked {
     }
 
     fn describe(&self) -> String {
-        let (Failure { function, why, .. }, version) = (&self.failure, self.question.version);
+        let (Failure { function, why, .. }, version) = (&self.failure, self.probe.version);
         let starters = Vec::from_iter(self.starters.0.iter().map(|it| format!("engine {it}")));
         let place = match starters.is_empty() {
             true => String::new(),
@@ -257,8 +257,8 @@ impl Asked {
 impl Starts {
     /// Whether the engine asks something.
     #[must_use]
-    pub fn has_questions(&self) -> bool {
-        !self.questions.is_empty()
+    pub fn has_probes(&self) -> bool {
+        !self.probes.is_empty()
     }
 }
 

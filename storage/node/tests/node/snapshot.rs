@@ -1,9 +1,10 @@
-//! Tests the views that a running node keeps for backups. A view is the state as it was at one moment.
+//! Tests the snapshots that a running node keeps for backups. A snapshot is the state as it was at one
+//! moment.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use halfmoon_storage::MergedViews;
+use halfmoon_storage::MergedSnapshots;
 use halfmoon_wire::*;
 
 use crate::support::*;
@@ -30,18 +31,18 @@ fn wait_for_answer(peer: &mut Peer, node: &mut Node) {
     });
 }
 
-/// Requests a view at a position of the log.
-fn take_view(peer: &mut Peer, node: &mut Node, from: u64) -> Result<StateView, String> {
-    peer.request(node, StateRequest::View { from: SeqNum(from) }, |reply| match reply {
-        StateReply::View(view) => Ok(*view),
+/// Requests a snapshot at a position of the log.
+fn take_snapshot(peer: &mut Peer, node: &mut Node, from: u64) -> Result<BackupSnapshot, String> {
+    peer.request(node, StateRequest::Snapshot { from: SeqNum(from) }, |reply| match reply {
+        StateReply::Snapshot(snapshot) => Ok(*snapshot),
         StateReply::Failed(why) => Err((*why).to_owned()),
         other => panic!("{other:?}"),
     })
 }
 
-/// Reads the view. Returns the cursor of each cell, by key.
-fn read_view(peer: &mut Peer, node: &mut Node) -> BTreeMap<u8, u64> {
-    let mut merged = MergedViews::new(&[(NodeId(1), peer.lane)], 1, Instant::now());
+/// Reads the snapshot. Returns the cursor of each cell, by key.
+fn read_snapshot(peer: &mut Peer, node: &mut Node) -> BTreeMap<u8, u64> {
+    let mut merged = MergedSnapshots::new(&[(NodeId(1), peer.lane)], 1, Instant::now());
     let mut cells = BTreeMap::new();
     while !merged.is_over() {
         while let Some((_, request)) = merged.ask(Instant::now()) {
@@ -67,7 +68,7 @@ fn read_view(peer: &mut Peer, node: &mut Node) -> BTreeMap<u8, u64> {
 }
 
 #[test]
-fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
+fn a_snapshot_has_what_was_accepted_before_it_and_nothing_later() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);
@@ -79,7 +80,7 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
     send_put(&mut engine, 1, 3, end);
     wait_for_answer(&mut engine, &mut node);
 
-    // When the view is taken, these writes are accepted, but neither flushed nor in the database.
+    // When the snapshot is taken, these writes are accepted, but neither flushed nor in the database.
     node.disk.control.borrow_mut().holds_completions = true;
     send_put(&mut engine, 1, 4, end);
     send_put(&mut engine, 2, 5, end - 1);
@@ -87,7 +88,7 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
         nodes[0].role.metrics().snapshot().state_requests == 3
     });
 
-    backup.send_request(StateRequest::View { from: SeqNum(end) });
+    backup.send_request(StateRequest::Snapshot { from: SeqNum(end) });
     run_until(&mut [&mut node], &mut [&mut backup], |nodes, _| {
         nodes[0].role.metrics().snapshot().views == 1
     });
@@ -100,24 +101,27 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
     });
     node.disk.control.borrow_mut().holds_completions = false;
 
-    let view = backup.expect(&mut [&mut node], |message| match message {
-        Message::StateAnswer { reply: StateReply::View(view), .. } => Some(*view),
+    let snapshot = backup.expect(&mut [&mut node], |message| match message {
+        Message::StateAnswer { reply: StateReply::Snapshot(snapshot), .. } => Some(*snapshot),
         _ => None,
     });
-    assert_eq!((view.epoch, view.end, view.latest), (Epoch(1), SeqNum(end), SeqNum(end)));
+    assert_eq!(
+        (snapshot.epoch, snapshot.end, snapshot.latest),
+        (Epoch(1), SeqNum(end), SeqNum(end))
+    );
     let expected = BTreeMap::from([(1, 4), (2, 5)]);
-    assert_eq!(read_view(&mut backup, &mut node), expected);
+    assert_eq!(read_snapshot(&mut backup, &mut node), expected);
 
     // The test has not taken the answers to the four writes before this one yet.
     send_put(&mut engine, 1, 9, end);
     for _ in 0..5 {
         wait_for_answer(&mut engine, &mut node);
     }
-    assert_eq!(read_view(&mut backup, &mut node), expected, "the view must not change");
+    assert_eq!(read_snapshot(&mut backup, &mut node), expected, "the snapshot must not change");
 }
 
 #[test]
-fn a_view_that_waits_for_a_write_is_not_folded_beyond_its_log() {
+fn a_snapshot_that_waits_for_a_write_is_not_folded_beyond_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);
@@ -134,7 +138,7 @@ fn a_view_that_waits_for_a_write_is_not_folded_beyond_its_log() {
     run_until(&mut [&mut node], &mut [&mut engine], |nodes, _| {
         !nodes[0].disk.done.borrow().is_empty()
     });
-    backup.send_request(StateRequest::View { from: SeqNum(sequencer.end) });
+    backup.send_request(StateRequest::Snapshot { from: SeqNum(sequencer.end) });
     run_until(&mut [&mut node], &mut [&mut backup], |nodes, _| {
         nodes[0].role.metrics().snapshot().views == 1
     });
@@ -147,33 +151,33 @@ fn a_view_that_waits_for_a_write_is_not_folded_beyond_its_log() {
         sequencer.wait_until_durable(&mut node);
     }
     node.disk.done.borrow_mut().extend(slow);
-    let view = backup.expect(&mut [&mut node], |message| match message {
-        Message::StateAnswer { reply: StateReply::View(view), .. } => Some(*view),
+    let snapshot = backup.expect(&mut [&mut node], |message| match message {
+        Message::StateAnswer { reply: StateReply::Snapshot(snapshot), .. } => Some(*snapshot),
         _ => None,
     });
-    assert!(view.folded <= view.end, "{view:?}");
+    assert!(snapshot.folded <= snapshot.end, "{snapshot:?}");
     sequencer.fold_all(&mut node);
 }
 
 #[test]
-fn a_view_waits_for_its_position_and_names_the_latest_position_that_a_writer_knew() {
+fn a_snapshot_waits_for_its_position_and_names_the_latest_position_that_a_writer_knew() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut backup = Peer::dial(WireRole::Observer, OBSERVER, &mut node);
-    assert!(take_view(&mut backup, &mut node, 0).unwrap_err().contains("no sequencer"));
+    assert!(take_snapshot(&mut backup, &mut node, 0).unwrap_err().contains("no sequencer"));
 
     let mut sequencer = Sequencer::open(1, &mut node);
     sequencer.stream(4);
     sequencer.wait_until_durable(&mut node);
     let (end, from) = (sequencer.end, sequencer.end + 3);
-    backup.send_request(StateRequest::View { from: SeqNum(from) });
+    backup.send_request(StateRequest::Snapshot { from: SeqNum(from) });
     sequencer.stream(6);
     sequencer.wait_until_durable(&mut node);
-    let view = backup.expect(&mut [&mut node], |message| match message {
-        Message::StateAnswer { reply: StateReply::View(view), .. } => Some(*view),
+    let snapshot = backup.expect(&mut [&mut node], |message| match message {
+        Message::StateAnswer { reply: StateReply::Snapshot(snapshot), .. } => Some(*snapshot),
         _ => None,
     });
-    assert!(view.end.0 >= from && view.latest.0 <= end, "{view:?}");
+    assert!(snapshot.end.0 >= from && snapshot.latest.0 <= end, "{snapshot:?}");
 
     // This engine passes on a cell that it has read from another node. Its cursor is after the end of the log
     // here.
@@ -183,17 +187,17 @@ fn a_view_waits_for_its_position_and_names_the_latest_position_that_a_writer_kne
     send_put(&mut engine, 2, 1_700_000_000_000_000_000, 3);
     wait_for_answer(&mut engine, &mut node);
     wait_for_answer(&mut engine, &mut node);
-    // The log does not grow, so the view is taken after a while.
-    let view = take_view(&mut backup, &mut node, u64::MAX).unwrap();
-    assert_eq!((view.end.0, view.latest.0), (sequencer.end, sequencer.end + 5));
+    // The log does not grow, so the snapshot is taken after a while.
+    let snapshot = take_snapshot(&mut backup, &mut node, u64::MAX).unwrap();
+    assert_eq!((snapshot.end.0, snapshot.latest.0), (sequencer.end, sequencer.end + 5));
 
     let mut other = Peer::dial(WireRole::Observer, OBSERVER + 1, &mut node);
-    assert!(take_view(&mut other, &mut node, 0).unwrap_err().contains("another backup"));
+    assert!(take_snapshot(&mut other, &mut node, 0).unwrap_err().contains("another backup"));
     drop(backup);
     run_until(&mut [&mut node], &mut [&mut other], |nodes, _| {
         nodes[0].role.lanes().all(|lane| lane.node != NodeId(OBSERVER))
     });
-    take_view(&mut other, &mut node, 0).unwrap();
+    take_snapshot(&mut other, &mut node, 0).unwrap();
 }
 
 #[test]
@@ -211,16 +215,16 @@ fn a_tombstone_that_is_repeated_counts_with_its_cursor() {
     wait_for_answer(&mut engine, &mut node);
 
     let mut backup = Peer::dial(WireRole::Observer, OBSERVER, &mut node);
-    assert_eq!(take_view(&mut backup, &mut node, 0).unwrap().latest, SeqNum(4));
+    assert_eq!(take_snapshot(&mut backup, &mut node, 0).unwrap().latest, SeqNum(4));
 }
 
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::assert_found;
-    let test = a_view_has_what_was_accepted_before_it_and_nothing_later;
+    let test = a_snapshot_has_what_was_accepted_before_it_and_nothing_later;
     assert_found(&[
-        ("ViewMissesWrites", test),
-        ("ViewHasLaterWrites", test),
-        ("ViewFoldedFurther", a_view_that_waits_for_a_write_is_not_folded_beyond_its_log),
+        ("SnapshotMissesWrites", test),
+        ("SnapshotHasLaterWrites", test),
+        ("SnapshotFoldedFurther", a_snapshot_that_waits_for_a_write_is_not_folded_beyond_its_log),
     ]);
 }

@@ -1,4 +1,4 @@
-//! The [questions](Question) of an instance (J11).
+//! The [argument hashes](ArgumentHash) of an instance (J11).
 //!
 //! | step | what another version has to repeat | what the same version has to repeat |
 //! |---|---|---|
@@ -8,17 +8,18 @@
 //! | a write | nothing | the value |
 //! | the Finish of a callee | nothing | its function and its input |
 //!
-//! The log has each question in its step, except that of a write, whose step has the value itself. A Suspend
-//! carries them with the journal. Two attempts may differ in them, so they are no part of the entries.
+//! The log has each argument hash in its step, except that of a write, whose step has the value itself. A
+//! Suspend carries them with the journal. Two attempts may differ in them, so they are no part of the
+//! entries.
 
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
-use halfmoon_wire::payload::Question;
+use halfmoon_wire::payload::ArgumentHash;
 use halfmoon_wire::{DecodeError, Reader, Writer, broken};
 
 use super::{JOURNALS_MAX_BYTES, Journal, Kind, Recorded, first_entry, hash, of_object};
 
-/// Finds the questions among the operations of one attempt.
+/// Finds the argument hashes among the operations of one attempt.
 pub(crate) struct Asking {
     /// The beginning of the function's version.
     version: u64,
@@ -64,18 +65,18 @@ impl Asking {
 
     /// The digest of that call or spawn, if it names this function.
     pub(crate) fn start_of(&self, function: &str) -> u64 {
-        Question::digest_of_both(hash(Some(function.as_bytes())), self.input)
+        ArgumentHash::digest_of_both(hash(Some(function.as_bytes())), self.input)
     }
 
-    /// Notes an operation, and returns its question if it has one. `key` is that of a spawn.
-    #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no question")]
-    pub(crate) fn question(
+    /// Notes an operation, and returns its argument hash if it has one. `key` is that of a spawn.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no argument hash")]
+    pub(crate) fn argument_hash(
         &mut self,
         operation: &Operation,
         key: Option<&[u8]>,
         is_in_transaction: bool,
         has_starts: bool,
-    ) -> Option<Question> {
+    ) -> Option<ArgumentHash> {
         let (digest, own) = match operation {
             Operation::SideEffectBegin
             | Operation::NamedEffectBegin { .. }
@@ -118,7 +119,7 @@ impl Asking {
         // A body may write its objects in the order of a hash map.
         let own = match operation {
             Operation::Write { .. } | Operation::WriteAt { .. } => {
-                own.map(|value| Question::digest_of_both(part, value))
+                own.map(|value| ArgumentHash::digest_of_both(part, value))
             }
             _ => own,
         };
@@ -134,33 +135,33 @@ impl Asking {
         (self.is_compared && !is_excused).then(|| value.map_or(0, Value::digest_for_replay))
     }
 
-    /// The question of this instance's Finish.
-    pub(crate) fn of_end(&self) -> Option<Question> {
+    /// The argument hash of this instance's Finish.
+    pub(crate) fn of_end(&self) -> Option<ArgumentHash> {
         self.with(None, self.own_start)
     }
 
-    fn with(&self, digest: Option<u64>, own: Option<u64>) -> Option<Question> {
+    fn with(&self, digest: Option<u64>, own: Option<u64>) -> Option<ArgumentHash> {
         let own = own.filter(|_| self.is_compared);
-        digest.or(own).map(|_| Question { digest, version: self.version, own })
+        digest.or(own).map(|_| ArgumentHash { digest, version: self.version, own })
     }
 }
 
 /// What the version that has made a journal has to repeat, by the numbers of the entries.
 #[derive(Clone, Default, Debug)]
-pub(super) struct OwnQuestions {
+pub(super) struct OwnHashes {
     version: u64,
     digests: Vec<(u32, u64)>,
 }
 
-impl OwnQuestions {
-    pub(super) fn find(&self, entry: u32) -> Option<Question> {
+impl OwnHashes {
+    pub(super) fn find(&self, entry: u32) -> Option<ArgumentHash> {
         let index = self.digests.binary_search_by_key(&entry, |(entry, _)| *entry).ok()?;
-        Some(Question { digest: None, version: self.version, own: Some(self.digests[index].1) })
+        Some(ArgumentHash { digest: None, version: self.version, own: Some(self.digests[index].1) })
     }
 
-    pub(super) fn push(&mut self, entry: u32, question: Question) {
-        self.version = question.version;
-        self.digests.extend(question.own.map(|own| (entry, own)));
+    pub(super) fn push(&mut self, entry: u32, argument_hash: ArgumentHash) {
+        self.version = argument_hash.version;
+        self.digests.extend(argument_hash.own.map(|own| (entry, own)));
     }
 
     /// Those of the first entries. `None`: they have none.
@@ -186,25 +187,25 @@ impl OwnQuestions {
 
 /// What another version has to repeat of one journal, by the number of the side effect or transaction.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Questions(Vec<(u32, Question)>);
+pub(super) struct ArgumentHashes(Vec<(u32, ArgumentHash)>);
 
-impl Questions {
+impl ArgumentHashes {
     pub(super) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn find(&self, number: u32) -> Option<Question> {
+    pub(super) fn find(&self, number: u32) -> Option<ArgumentHash> {
         self.0
             .binary_search_by_key(&number, |(number, _)| *number)
             .ok()
             .map(|index| self.0[index].1)
     }
 
-    pub(super) fn push(&mut self, number: u32, question: Question) {
-        self.0.push((number, question));
+    pub(super) fn push(&mut self, number: u32, argument_hash: ArgumentHash) {
+        self.0.push((number, argument_hash));
     }
 
-    /// Forgets the questions from this number on.
+    /// Forgets the argument hashes from this number on.
     pub(super) fn truncate(&mut self, count: u32) {
         self.0.retain(|(number, _)| *number < count);
     }
@@ -223,14 +224,14 @@ impl Questions {
             if needs_one && self.find(number).is_none() {
                 return true;
             }
-            (entries, number) = (rest, number + u32::from(asked.kind.has_question()));
+            (entries, number) = (rest, number + u32::from(asked.kind.has_argument_hash()));
         }
         false
     }
 
     pub(super) fn encode(&self, out: &mut Writer<'_>) {
         out.u32(u32::try_from(self.0.len()).unwrap_or(u32::MAX));
-        for (number, Question { digest, version, .. }) in &self.0 {
+        for (number, ArgumentHash { digest, version, .. }) in &self.0 {
             out.u32(*number).u64(digest.unwrap_or_default()).u64(*version);
         }
     }
@@ -239,7 +240,7 @@ impl Questions {
         let all = (0..reader.count(JOURNALS_MAX_BYTES)?).map(|_| {
             Ok((
                 reader.u32()?,
-                Question { digest: Some(reader.u64()?), version: reader.u64()?, own: None },
+                ArgumentHash { digest: Some(reader.u64()?), version: reader.u64()?, own: None },
             ))
         });
         all.collect::<Result<_, _>>().map(Self)

@@ -15,7 +15,7 @@ use crate::{Clock, Commit, TagError, TagIndex};
 /// some more whenever it applies a record.
 const FORGOTTEN_PER_TURN: usize = 1024;
 
-/// How much memory a [`View`] may take.
+/// How much memory an [`AppliedLog`] may take.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The most bytes of records in memory, both applied ones and those that are held back. Older records are
@@ -42,7 +42,7 @@ impl Default for Limits {
 /// - When the next epoch begins, all records that are held back are dropped, because the log of the new epoch
 ///   may have other records there. The engine then asks for everything after the last applied position.
 #[derive(Debug)]
-pub struct View {
+pub struct AppliedLog {
     limits: Limits,
     /// The current epoch.
     epoch: Epoch,
@@ -53,7 +53,7 @@ pub struct View {
     store: Store,
     /// The index of the applied records.
     tags: TagIndex,
-    /// The position of the last record that the view has, applied or held back.
+    /// The position of the last record that the applied log has, applied or held back.
     end: SeqNum,
     /// The epoch of the record at `end`.
     end_epoch: Epoch,
@@ -69,13 +69,13 @@ pub struct View {
 /// The effect of entering an epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Entered {
-    /// The epoch is new. The view has dropped the records that it held back.
+    /// The epoch is new. The applied log has dropped the records that it held back.
     New,
-    /// The view was in this epoch already, and still has all records.
+    /// The applied log was in this epoch already, and still has all records.
     Again,
 }
 
-/// The result of [`View::apply`].
+/// The result of [`AppliedLog::apply`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Progress {
     /// How many records were applied.
@@ -87,16 +87,17 @@ pub struct Progress {
 /// The reason why an epoch was not entered.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum EnterError {
-    /// The view is in a later epoch. So the sequencer of this epoch is deposed, and does not know it yet.
+    /// The applied log is in a later epoch. So the sequencer of this epoch is deposed, and does not know it
+    /// yet.
     #[error("epoch {found} is over, epoch {current} has begun")]
     Old {
-        /// The view's epoch.
+        /// The applied log's epoch.
         current: Epoch,
         /// The epoch that was to be entered.
         found: Epoch,
     },
     /// The epoch begins at a position that is already applied, so its log lacks committed records. Or the
-    /// view has entered the same epoch before, with another opening position.
+    /// applied log has entered the same epoch before, with another opening position.
     #[error(
         "epoch {epoch} begins at {opening}, but {applied} records are committed and applied: the \
          log is not the one this engine has seen"
@@ -111,13 +112,13 @@ pub enum EnterError {
     },
 }
 
-/// Why the view has refused a record. The view keeps the records before that one.
+/// Why the applied log has refused a record. The applied log keeps the records before that one.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum StreamError {
     /// The records belong to the log of another epoch.
     #[error("records of epoch {found} in epoch {current}")]
     OtherEpoch {
-        /// The view's epoch.
+        /// The applied log's epoch.
         current: Epoch,
         /// The epoch of the records.
         found: Epoch,
@@ -173,8 +174,8 @@ pub enum ApplyError {
     },
 }
 
-impl View {
-    /// Creates a view that knows nothing of the log yet.
+impl AppliedLog {
+    /// Creates an applied log that knows nothing of the log yet.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         Self {
@@ -232,9 +233,9 @@ impl View {
         Ok(Entered::New)
     }
 
-    /// Notes that the log is trimmed up to `log_start`. If the view has applied nothing yet, it skips the
-    /// trimmed part. Otherwise, it has to go on from where it is. Returns whether the view can go on: `false`
-    /// means that the next record that it needs is trimmed.
+    /// Notes that the log is trimmed up to `log_start`. If the applied log has applied nothing yet, it skips
+    /// the trimmed part. Otherwise, it has to go on from where it is. Returns whether the applied log can go
+    /// on: `false` means that the next record that it needs is trimmed.
     pub fn skip_trimmed(&mut self, log_start: SeqNum) -> bool {
         if self.is_fresh() && self.end < log_start {
             self.tags.restart_after(log_start);
@@ -269,7 +270,7 @@ impl View {
         self.epoch > Epoch(0) && self.applied() >= self.opening
     }
 
-    /// The position of the next record that the view needs.
+    /// The position of the next record that the applied log needs.
     #[must_use]
     pub const fn next_needed(&self) -> SeqNum {
         self.end.next()
@@ -345,8 +346,8 @@ impl View {
         self.store.span(from, bytes_max)
     }
 
-    /// Takes records of the log of `epoch`. The first one is at `first`. The view skips those that it has
-    /// already.
+    /// Takes records of the log of `epoch`. The first one is at `first`. The applied log skips those that it
+    /// has already.
     pub fn extend(
         &mut self,
         epoch: Epoch,

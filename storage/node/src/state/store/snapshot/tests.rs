@@ -1,4 +1,4 @@
-//! Tests of views, while the database is written and merged.
+//! Tests of snapshots, while the database is written and merged.
 
 use fjall::AbstractTree as _;
 
@@ -21,25 +21,25 @@ fn write_all(embedded: &Embedded, byte: u8) -> Vec<Pair> {
     contents
 }
 
-fn keep(embedded: &Embedded) -> View {
-    embedded.view.keep(std::slice::from_ref(embedded));
-    embedded.view.current()
+fn keep(embedded: &Embedded) -> Snapshot {
+    embedded.snapshot.keep(std::slice::from_ref(embedded));
+    embedded.snapshot.current()
 }
 
 /// Checks the page that begins with this one of the contents. Returns where the next one begins.
-fn check_page(view: &View, contents: &[Pair], first: usize) -> usize {
+fn check_page(snapshot: &Snapshot, contents: &[Pair], first: usize) -> usize {
     let after = first.checked_sub(1).map_or_else(Arc::default, |last| contents[last].0.clone());
     let expected = Page::take(contents[first..].iter().cloned().map(Ok::<_, ()>)).unwrap();
-    assert!(view.page(&after).unwrap() == Ok(expected.clone()), "the page at {first}");
+    assert!(snapshot.page(&after).unwrap() == Ok(expected.clone()), "the page at {first}");
     first + expected.items.len()
 }
 
 #[test]
-fn a_view_has_its_contents_and_keeps_no_later_write_buffer() {
+fn a_snapshot_has_its_contents_and_keeps_no_later_write_buffer() {
     let dir = tempfile::tempdir().unwrap();
     let embedded = Embedded::open(dir.path()).unwrap();
     let contents = write_all(&embedded, 1);
-    let view = keep(&embedded);
+    let snapshot = keep(&embedded);
 
     embedded.flush(&embedded.values, || true).unwrap();
     let later_buffer = Arc::downgrade(&embedded.values.tree.active_memtable());
@@ -53,7 +53,7 @@ fn a_view_has_its_contents_and_keeps_no_later_write_buffer() {
 
     let mut next = 0;
     while next < contents.len() {
-        next = check_page(&view, &contents, next);
+        next = check_page(&snapshot, &contents, next);
     }
 }
 
@@ -66,37 +66,37 @@ fn a_backup_may_begin_anywhere_and_go_back_to_what_it_has_not_merged() {
         |pairs: &[Pair]| pairs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
 
     for start in [0, 1, 129, 130, 131, 200, 260, 399, 400, 599, 600] {
-        let (view, mut merged, mut next) = (keep(&embedded), start, start);
+        let (snapshot, mut merged, mut next) = (keep(&embedded), start, start);
         loop {
             while bytes(&contents[merged..next]) >= 2 * SCAN_PAGE_BYTES {
                 merged += 1;
             }
-            next = check_page(&view, &contents, next);
-            check_page(&view, &contents, merged);
+            next = check_page(&snapshot, &contents, next);
+            check_page(&snapshot, &contents, merged);
             if next == contents.len() {
                 break;
             }
         }
-        assert_eq!(view.page(&Arc::default()).unwrap(), Ok(Page::default()), "it is forgotten");
+        assert_eq!(snapshot.page(&Arc::default()).unwrap(), Ok(Page::default()), "it is forgotten");
     }
 }
 
 #[test]
-fn a_view_names_a_value_that_it_cannot_read_each_time_and_goes_on_after_it() {
+fn a_snapshot_names_a_value_that_it_cannot_read_each_time_and_goes_on_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let embedded = Embedded::open(dir.path()).unwrap();
     embedded.values.insert("b1", vec![1; 100_000]).unwrap();
     embedded.values.insert("b2", "short").unwrap();
     embedded.flush(&embedded.values, || true).unwrap();
-    let view = keep(&embedded);
+    let snapshot = keep(&embedded);
 
     for file in embedded.values.tree.current_version().blob_files.iter() {
         std::fs::write(file.path(), vec![0; 200_000]).unwrap();
     }
     for _ in 0..2 {
-        let hole = view.page(&Arc::default()).unwrap().unwrap_err();
+        let hole = snapshot.page(&Arc::default()).unwrap().unwrap_err();
         assert_eq!(**hole.key().unwrap(), *b"b1");
         let items = vec![(Arc::from(*b"b2"), Arc::from(*b"short"))];
-        assert_eq!(view.page(&hole.last).unwrap(), Ok(Page { items, end: true }));
+        assert_eq!(snapshot.page(&hole.last).unwrap(), Ok(Page { items, end: true }));
     }
 }
