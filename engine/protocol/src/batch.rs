@@ -18,8 +18,9 @@
 use std::collections::VecDeque;
 
 use halfmoon_wire::{Condition, SeqNum, Tag, tag};
+use rustc_hash::FxHashSet;
 
-use crate::budget::{WRITES_MAX_BYTES, write_bytes};
+use crate::budget::{WIDE_WRITES_MAX, WRITES_MAX_BYTES, write_bytes};
 use crate::change::Writes;
 use crate::checked::{self, Write};
 use crate::ops::Value as _;
@@ -55,6 +56,8 @@ pub(crate) enum Batch {
 #[derive(Default)]
 pub(crate) struct Open {
     writes: Writes,
+    /// The tag of each write. If two objects have one tag, the batch only ends sooner.
+    written: FxHashSet<Tag>,
     /// What the writes count towards [`WRITES_MAX_BYTES`].
     bytes: usize,
     /// The tag of each read.
@@ -69,7 +72,7 @@ pub(crate) struct Open {
 
 impl Open {
     fn has_written(&self, object: &Object) -> bool {
-        self.writes.iter().any(|(written, _)| written == object)
+        self.written.contains(&object.tag())
     }
 
     fn body(&self) -> Body {
@@ -96,8 +99,10 @@ impl Open {
         let Write { table, object, value } = write;
         self.bytes += write_bytes(&object, value.map_or(0, V::len_bytes));
         self.checks.extend(check.filter(|_| !broken!(BatchedWriteUnchecked)));
+        let tag = object.tag();
+        self.written.insert(tag);
         if table.checks_writes {
-            self.checked.push((object.tag(), external::exists(table, value)));
+            self.checked.push((tag, external::exists(table, value)));
         }
         self.writes.push((object, value.map(|value| Stored::Inline(value.to_vec()))));
     }
@@ -184,9 +189,10 @@ impl<O: Ops> Attempt<O> {
         }
 
         let bytes = write_bytes(object, value.map_or(0, O::Value::len_bytes));
+        let writes_max = if self.is_wide() { WIDE_WRITES_MAX } else { narrow::WRITES_MAX };
         if let (Some(check), Batch::Open(open)) = (self.check_in_batch(&write), &mut self.batch)
             && !self.wants_checkpoint
-            && open.writes.len() < narrow::WRITES_MAX
+            && open.writes.len() < writes_max
             && open.bytes + bytes <= WRITES_MAX_BYTES
             && !open.has_written(object)
             && (check.is_none() || open.has_room_to_read())

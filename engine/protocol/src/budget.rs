@@ -14,6 +14,9 @@ use crate::{INPUT_INLINE_MAX_BYTES, Object};
 const OTHER_BYTES: usize = INPUT_INLINE_MAX_BYTES + 24 * 1024;
 /// The most bytes of names, keys and values in the writes of a narrow record.
 pub(crate) const WRITES_MAX_BYTES: usize = narrow::RECORD_MAX_BYTES - OTHER_BYTES;
+/// The most writes of a batch, and of a record from outside with its marks, since version 13. With the least
+/// `log_table_mib`, the sequencer still takes so many.
+pub(crate) const WIDE_WRITES_MAX: usize = 480;
 /// The most bytes with which a record names a stored value and its patches.
 pub(crate) const NAMING_BYTES: usize = 64;
 

@@ -16,7 +16,7 @@
 
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, WriteRank};
 
-use crate::budget::{WRITES_MAX_BYTES, write_bytes};
+use crate::budget::{WIDE_WRITES_MAX, WRITES_MAX_BYTES, write_bytes};
 use crate::change::{self, Writes};
 use crate::halfmoon_read::last_written;
 use crate::ops::Value;
@@ -27,10 +27,6 @@ use crate::{
     INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, TableSpec, external, narrow,
     switching, watch,
 };
-
-/// The most writes of a record from outside, with marks, since version 13. With the least `log_table_mib`,
-/// the sequencer still takes so many.
-const WIDE_WRITES_MAX: usize = 480;
 
 /// Whether the writes to a table go into records with more than the [`narrow`] number of tags.
 pub fn is_wide(ops: &impl Ops, table: &TableSpec) -> bool {

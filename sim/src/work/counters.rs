@@ -64,14 +64,13 @@ impl Way {
 
     pub(super) const fn function(self) -> &'static str {
         match self {
-            Self::BetweenWrites => "count-batched",
+            Self::BetweenWrites | Self::Widely => "count-batched",
             Self::AroundSleep | Self::WidelyWatched => "count-later",
             Self::Plainly
             | Self::ByCallee
             | Self::ReadByCallee
             | Self::AroundEffect
-            | Self::WriteInTransaction
-            | Self::Widely => "count",
+            | Self::WriteInTransaction => "count",
         }
     }
 }

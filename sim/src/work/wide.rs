@@ -12,6 +12,7 @@ pub(super) const COPIER: &str = "write-copies";
 
 /// So many reads make a run wide, and their bases take two requests. So many writes are packed.
 const COPIES: u8 = 100;
+const BATCHED: u8 = 70;
 const TABLES: [&str; 2] = [SHARED, "signals"];
 
 fn key(counter: u8, copy: u8) -> Vec<u8> {
@@ -60,6 +61,19 @@ pub(super) async fn write_second_half(
     Ok(vec![])
 }
 
+/// Writes more objects than a narrow batch has. Other calls write them, too, so any of their numbers will do.
+async fn write_batch(caller: &Caller, counter: u8, number: i64) -> ProgramResult<()> {
+    let keys = Vec::from_iter((COPIES..COPIES + BATCHED).rev().map(|copy| key(counter, copy)));
+    for key in &keys {
+        caller.write(SHARED, key, encode_number(number)).await?;
+    }
+    let all = caller.read_many(SHARED, &Vec::from_iter(keys.iter().map(Vec::as_slice))).await?;
+    match all.iter().all(Option::is_some) {
+        true => Ok(()),
+        false => Err(Stopped::Failed(format!("the batch of {number} has left {all:?}"))),
+    }
+}
+
 /// Returns the new number. If `is_watched`, the copies are in a watched table, and the program then sleeps.
 pub(super) async fn count(caller: &Caller, counter: u8, is_watched: bool) -> ProgramResult<Reply> {
     let (table, mut waits) = (TABLES[usize::from(is_watched)], Waits::of(caller));
@@ -84,6 +98,8 @@ pub(super) async fn count(caller: &Caller, counter: u8, is_watched: bool) -> Pro
 
     if is_watched {
         waits.for_promise(1 + caller.instance().0 as u8 % 32).await?;
+    } else if caller.instance().0.is_multiple_of(4) {
+        write_batch(caller, counter, next).await?;
     }
     match check_copies(caller, table, counter).await? {
         copied if copied < next => {

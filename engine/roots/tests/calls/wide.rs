@@ -151,6 +151,27 @@ fn a_call_that_has_begun_before_the_upgrade_keeps_its_limits() {
 }
 
 #[test]
+fn batched_writes_are_wide_once_all_nodes_know_such_records() {
+    let write_all = |ctx: &mut Ctx, input: &[u8]| {
+        keys(input).iter().rev().try_for_each(|key| ctx.write("own", key, key))?;
+        let values = ctx.read_many("own", &keys(input))?;
+        Ok(values.iter().flatten().flat_map(|value| value.to_vec()).collect())
+    };
+    for version in [OLDEST, SAFE_DEFAULTS] {
+        let function = Function::new("f", write_all).batched();
+        let app = App::new().table(Table::new("own")).function_with(function);
+        let mut engine = TestEngine::deployed_in(World::new(), app, version);
+        assert_eq!(engine.result("f", "1", b"2000"), keys(b"2000").concat());
+
+        let longest = engine.entries().iter().map(|entry| entry.writes().count()).max();
+        assert_eq!(longest > Some(narrow::WRITES_MAX), version == SAFE_DEFAULTS);
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
-    assert_found(&[("OldCallIsWide", a_call_that_has_begun_before_the_upgrade_keeps_its_limits)]);
+    assert_found(&[
+        ("OldCallIsWide", a_call_that_has_begun_before_the_upgrade_keeps_its_limits),
+        ("OldCallIsWide", batched_writes_are_wide_once_all_nodes_know_such_records),
+    ]);
 }
