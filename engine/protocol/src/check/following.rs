@@ -101,7 +101,7 @@ pub(super) fn wide_scenarios() -> Vec<Scenario> {
             &[0, 2],
         )
         .checkpoints(1, 1)
-        .interrupted(3),
+        .interrupted(2),
     ];
     all.into_iter().map(|scenario| Scenario { is_wide: true, ..scenario }).collect()
 }
