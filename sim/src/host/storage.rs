@@ -248,6 +248,11 @@ impl StorageHost {
         &self.drive
     }
 
+    /// How far the node has folded the log. Zero if it is down.
+    pub(crate) fn folded(&self) -> SeqNum {
+        SeqNum(self.process.as_ref().map_or(0, |it| it.metrics.folded.load(Ordering::Relaxed)))
+    }
+
     pub(crate) const fn node(&self) -> NodeId {
         self.node
     }

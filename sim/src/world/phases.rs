@@ -125,8 +125,12 @@ impl World {
 
     /// Whether every member has folded and trimmed the log up to its end. Safe points at the end do not
     /// count, because the sequencer writes no further safe point for them alone.
+    ///
+    /// The last record counts once any member has folded it, because another one may have copied its writes.
     fn is_collected(&self) -> bool {
-        let upto = self.work.history().borrow().last_non_safe_point().prev();
+        let last = self.work.history().borrow().last_non_safe_point();
+        let is_folded = self.members().any(|member| member.folded() >= last);
+        let upto = if is_folded { last } else { last.prev() };
         self.members().all(|member| member.collected() >= upto)
     }
 
