@@ -17,6 +17,7 @@
 
 use halfmoon_wire::{RunId, SeqNum, tag};
 
+use crate::batch::Batch;
 use crate::call::Point;
 use crate::payload::{Body, REREAD_TRANSACTIONS};
 use crate::read_set::LastRead;
@@ -118,6 +119,16 @@ impl<O: Ops> Attempt<O> {
     #[must_use]
     pub const fn is_stretch_tentative(&self) -> bool {
         matches!(self.rereading, Rereading::Open { is_recorded: false, .. })
+    }
+
+    /// Whether the instance and its callees have had no effect since the present stretch began, and none of
+    /// them is under way.
+    #[must_use]
+    pub fn has_only_looked(&self) -> bool {
+        let is_at_rest = self.outstanding.is_empty()
+            && self.transaction.is_none()
+            && matches!(self.batch, Batch::None);
+        is_at_rest && self.open_stretch().is_some()
     }
 
     /// Prepares for an effect that the driver has by itself, without a step.

@@ -34,7 +34,8 @@
 //!   may then lack the undo call for that, so it ends in doubt, even in a version that reads the result.
 //! - J14. A journal has a long value of an object once. Each further read has a patch for the one before.
 //! - J15. A root that has failed is suspended without its last entries, if they have only looked. No attempt
-//!   has acted on these answers, so the next one gets new ones.
+//!   has acted on these answers, so the next one gets new ones. Callees without an effect are forgotten,
+//!   too.
 //! - J16. The journals say so if no function of the tree has noted an undo call. A cancel may then end a root
 //!   that does not wait at once.
 //! - J17. Beside its entries, a journal keeps the read set of its instance. That includes what its ended

@@ -187,12 +187,43 @@ fn a_retry_sees_new_data_unless_an_effect_has_followed_the_read() {
     }
 }
 
+/// A callee reads the book, and perhaps writes something else. Its caller fails until the book has changed,
+/// or else writes what it has read.
+#[test]
+fn a_retry_calls_anew_unless_the_callee_has_had_an_effect() {
+    for (callee, expected) in [("look", Some(1)), ("write", None)] {
+        let attempts = Arc::new(AtomicU32::new(0));
+        let counted = Arc::clone(&attempts);
+        let mut engine = engine_with(Function::new("f", move |ctx, input| {
+            if !input.is_empty() {
+                let first = ctx.read("t", "book")?.unwrap()[0];
+                return (input == b"write")
+                    .then(|| ctx.write("t", "mark", ""))
+                    .transpose()
+                    .map(|_| vec![first]);
+            }
+            ctx.write("t", "other", "")?;
+            let first = ctx.call("f", callee)?[0];
+            if first == 0 && counted.fetch_add(1, Ordering::Relaxed) < 40 {
+                return Err(Error::retry_after(Duration::from_millis(100), "not yet"));
+            }
+            Ok(Vec::from_iter(ctx.write("t", "book", [first]).is_ok().then_some(first)))
+        }));
+        let ended = end_of_call(&mut engine, b"", |engine| {
+            engine.until("a retry", |_| attempts.load(Ordering::Relaxed) > 1);
+            engine.result("fill", "second", &[1]);
+        });
+        assert_eq!(ended, Ended::Returned(Vec::from_iter(expected).into()));
+    }
+}
+
 #[test]
 fn each_planted_bug_is_found() {
     let retry: fn() = a_retry_sees_new_data_unless_an_effect_has_followed_the_read;
     assert_found(&[
         ("RetrySeesOldData", retry),
         ("LookForgottenAfterEffect", retry),
+        ("CalleeLooksKept", a_retry_calls_anew_unless_the_callee_has_had_an_effect),
         ("JournalForgetsPatches", a_call_that_waits_between_small_changes_stores_the_book_once),
     ]);
 }

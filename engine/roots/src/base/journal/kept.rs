@@ -69,9 +69,8 @@ pub(super) struct Unended {
     pub(super) undos: Option<u32>,
     /// Whether it has failed there at a result that it cannot read (J13).
     pub(super) lacks_result: bool,
-    /// Set if the last entries have only looked: the end of the journal before them, and the number of its
-    /// argument hashes there (J15).
-    pub(super) before_looks: Option<(Mark, u32)>,
+    /// Set if the last entries have only looked: the place before them (J15).
+    pub(super) before_looks: Option<Place>,
     /// What the instance has read (J17). An attempt that runs adds to it.
     pub(super) reads: Rc<RefCell<ReadSet>>,
     /// The position of the last step that has had a stretch made anew, as far as an attempt has come (J18).
@@ -79,7 +78,7 @@ pub(super) struct Unended {
 }
 
 /// A place between two operations of an instance: its journal there, and how many of each it has had.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Place {
     pub(super) mark: Mark,
     pub(super) calls: u32,
@@ -458,12 +457,15 @@ impl Journals {
         out: &mut Writer<'_>,
         argument_hashes: &mut Vec<u8>,
     ) -> Option<()> {
-        let mut unended = Cow::Borrowed(unended);
-        if let Some((mark, argument_hashes)) =
-            unended.before_last_looks().filter(|_| looks == LastLooks::Forgotten)
-        {
-            unended.to_mut().journal.cut_to(mark);
-            unended.to_mut().argument_hashes.truncate(argument_hashes);
+        let (mut unended, mut starts) = (Cow::Borrowed(unended), self.starts.of(slot));
+        if let Some(place) = unended.before_last_looks().filter(|_| looks == LastLooks::Forgotten) {
+            let Unended { journal, argument_hashes, .. } = unended.to_mut();
+            journal.cut_to(place.mark);
+            argument_hashes.truncate(place.argument_hashes);
+            if place.calls < journal.calls {
+                journal.calls = place.calls;
+                starts = starts.get(..place.starts).unwrap_or(starts);
+            }
         }
         let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = &*unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
@@ -485,9 +487,9 @@ impl Journals {
             let error = self.errors.get(&slot).map_or("", String::as_str);
             out.u128(slot.0).u8(4).u32(tries.count).u64(tries.first_ns).text(error);
         }
-        let has_starts = !self.starts.of(slot).is_empty() && !broken!(InputsNotCarried);
+        let has_starts = !starts.is_empty() && !broken!(InputsNotCarried);
         if has_starts {
-            Start::encode_all(self.starts.of(slot), out.u128(slot.0).u8(6));
+            Start::encode_all(starts, out.u128(slot.0).u8(6));
         }
         let has_argument_hashes =
             !unended.argument_hashes.is_empty() && !broken!(ArgumentHashesNotCarried);
@@ -545,8 +547,10 @@ impl Unended {
     }
 
     /// The journal before its last looks, unless an attempt may have acted on them (J15).
-    fn before_last_looks(&self) -> Option<(Mark, u32)> {
-        let has_acted = self.pin.is_some()
+    fn before_last_looks(&self) -> Option<Place> {
+        // If the looks include calls, then all callees have ended.
+        let has_calls = self.before_looks.is_some_and(|place| place.calls < self.journal.calls);
+        let has_acted = self.pin.is_some_and(|pin| matches!(pin, Pin::Effect) || !has_calls)
             || self.lacks_effect
             || self.may_have_sent
             || self.tries.count > 0

@@ -153,6 +153,27 @@ impl Recorder {
         self.all.borrow_mut().forget_before_reread(self.slot, self.before_asked, reread_at);
     }
 
+    /// Notes that the present stretch could be made anew. So its ended callees have only looked (J15).
+    pub(crate) fn note_only_looks(&mut self) {
+        let (place, all) = (self.stretch.1, self.all.borrow());
+        // An earlier run may have acted on what is replayed, or have got further.
+        let is_new = all.woken(self.slot).is_none_or(|woken| woken.journal.len <= place.mark.1)
+            && all.starts.of(self.slot).len() == self.starts;
+        if is_new && place.calls < self.own.journal.calls && !broken!(CalleeLooksKept) {
+            self.own.before_looks = Some(place);
+        }
+    }
+
+    const fn place(&self) -> Place {
+        let Self { own: Unended { journal, .. }, starts, argument_hashes, .. } = self;
+        Place {
+            mark: journal.mark(),
+            calls: journal.calls,
+            starts: *starts,
+            argument_hashes: *argument_hashes,
+        }
+    }
+
     /// Notes whether the answers in the present stretch are forgotten, if the attempt ends now (J18).
     pub(crate) const fn note_tentative(&mut self, is_tentative: bool) {
         self.is_tentative = is_tentative;
@@ -168,13 +189,7 @@ impl Recorder {
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
         (self.start, self.replayed_way, self.argument_hash) = (None, None, None);
         self.before_unknown.take_if(|_| self.asked.is_some());
-        let Self { own: Unended { journal, .. }, starts, argument_hashes, .. } = self;
-        self.before_asked = Place {
-            mark: journal.mark(),
-            calls: journal.calls,
-            starts: *starts,
-            argument_hashes: *argument_hashes,
-        };
+        self.before_asked = self.place();
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
         let mut entries = self.ahead.clone();
@@ -443,8 +458,7 @@ impl Recorder {
             || kind == Kind::Begin
             || is_in_body
             || kind == Kind::End && !self.has_writes;
-        let before =
-            self.own.before_looks.unwrap_or((self.own.journal.mark(), self.argument_hashes));
+        let before = self.own.before_looks.unwrap_or_else(|| self.place());
         // A wait or another run may have acted on an entry that is replayed.
         self.own.before_looks = (only_looks && self.ahead.is_empty()).then_some(before);
     }

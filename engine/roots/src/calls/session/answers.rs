@@ -261,6 +261,9 @@ impl Session {
         self.worker.journal(|recorder| {
             recorder.note_stretch(self.attempt.stretch(), self.attempt.reread_at());
             recorder.note_tentative(self.attempt.is_stretch_tentative());
+            if self.attempt.has_only_looked() {
+                recorder.note_only_looks();
+            }
         });
         if self.is_root() {
             let reached = self.attempt.reached(self.begun_effect.is_some());
