@@ -8,9 +8,10 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, Error, Function, Result, Table};
 use halfmoon_roots::command::{Ended, Invoke, Wait};
 use halfmoon_wire::broken::assert_found;
+use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::launches::HOUR_NS;
-use super::{TestEngine, keyed};
+use super::{OLDEST, TestEngine, keyed};
 
 const LEN: usize = 400_000;
 /// What a range adds to its bytes.
@@ -68,13 +69,17 @@ fn run(ctx: &mut Ctx, seed: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn engine_with(function: Function) -> TestEngine {
+    engine_in(OLDEST, function)
+}
+
+fn engine_in(lane_version: u16, function: Function) -> TestEngine {
     let app = App::new()
         .table(Table::new("t").transactional())
         .function("fill", |ctx, input| {
             ctx.write("t", "book", vec![input[0]; LEN]).map(|()| Vec::new())
         })
         .function_with(function.timeout(Duration::from_secs(600)));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::with_version(app, lane_version);
     engine.world.log.borrow_mut().has_timestamps = true;
     engine.result("fill", "first", &[0]);
     engine
@@ -187,14 +192,14 @@ fn a_retry_sees_new_data_unless_an_effect_has_followed_the_read() {
     }
 }
 
-/// A callee reads the book, and perhaps writes something else. Its caller fails until the book has changed,
-/// or else writes what it has read.
+/// A callee reads the book, and perhaps writes something else. Its caller waits for a change of the book by
+/// retries, and then writes it back. That is refused if it still has the old one.
 #[test]
 fn a_retry_calls_anew_unless_the_callee_has_had_an_effect() {
     for (callee, expected) in [("look", Some(1)), ("write", None)] {
         let attempts = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&attempts);
-        let mut engine = engine_with(Function::new("f", move |ctx, input| {
+        let function = Function::new("f", move |ctx, input| {
             if !input.is_empty() {
                 let first = ctx.read("t", "book")?.unwrap()[0];
                 return (input == b"write")
@@ -208,12 +213,14 @@ fn a_retry_calls_anew_unless_the_callee_has_had_an_effect() {
                 return Err(Error::retry_after(Duration::from_millis(100), "not yet"));
             }
             Ok(Vec::from_iter(ctx.write("t", "book", [first]).is_ok().then_some(first)))
-        }));
+        });
+        let mut engine = engine_in(SAFE_DEFAULTS, function);
         let ended = end_of_call(&mut engine, b"", |engine| {
             engine.until("a retry", |_| attempts.load(Ordering::Relaxed) > 1);
             engine.result("fill", "second", &[1]);
         });
         assert_eq!(ended, Ended::Returned(Vec::from_iter(expected).into()));
+        assert_eq!(attempts.load(Ordering::Relaxed) > 40, expected.is_none());
     }
 }
 
