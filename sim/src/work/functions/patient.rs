@@ -2,7 +2,7 @@
 //! their pace.
 
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_roots::command::{Cancelled, Command, Resolve, Resolved};
+use halfmoon_roots::command::{Cancelled, Command, Resolve, Resolved, RootStatus};
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::{Client, NO_FAULT};
@@ -118,11 +118,18 @@ impl Client {
     /// it is parked again if its table is adopted, and needs force.
     async fn end_put(&mut self, root: InstanceId) {
         let was_cancelled = self.work.nudged.borrow().contains(&(root, 0));
-        if was_cancelled && self.work.ledger.borrow().waits().is_parked(root) {
+        if was_cancelled && self.is_parked(root).await {
             self.ask(|reply| Command::ForceCancel(root, reply)).await;
         } else if self.cancel(root).await {
             self.work.nudged.borrow_mut().insert((root, 0));
         }
+    }
+
+    /// An inherited root may be parked without being suspended. Then only its engine knows that.
+    async fn is_parked(&mut self, root: InstanceId) -> bool {
+        let is_suspended = self.work.ledger.borrow().waits().is_parked(root);
+        let status = |reply| Command::Status(root, reply);
+        is_suspended || matches!(self.ask(status).await, Some(RootStatus::Parked { .. }))
     }
 
     /// Deploys a new version of one application. The last version is then deleted once no root needs it.
