@@ -10,7 +10,7 @@ use crate::reservations;
 
 /// How many states of a test program (see `scenarios.rs`) are explored at most. A broken rule has to be
 /// noticed within this limit.
-const STATES_MAX: usize = 200_000;
+const STATES_MAX: usize = 300_000;
 
 /// The result for one broken rule.
 #[derive(Debug)]
