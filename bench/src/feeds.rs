@@ -58,7 +58,7 @@ pub struct Options {
     pub repeats: Repeats,
 }
 
-/// For each round, the figures of [`COMPARED`] with their counterparts.
+/// For each round, the figures of `COMPARED` with their counterparts.
 #[derive(Debug, Serialize)]
 pub struct Measured {
     rounds: Vec<[[f64; 2]; 3]>,

@@ -10,7 +10,7 @@ use halfmoon_transport::metrics::describe;
 use super::{BOUNDS_US, Histogram, count};
 
 /// The most functions with metrics of their own. Each has 22 series. The first ones that are called keep
-/// their places until the engine ends, and all later ones count together as [`OTHERS`].
+/// their places until the engine ends, and all later ones count together as `OTHERS`.
 pub const FUNCTIONS_COUNTED_MAX: usize = 256;
 /// Half of the slots stay empty, so a search is short, and always ends.
 const SLOTS: usize = 2 * FUNCTIONS_COUNTED_MAX;

@@ -2,7 +2,7 @@
 //!
 //! A callee's failure or step may quote the keys and values of its namespace. Records keep such a text as a
 //! string, so its sources are its beginning: `[in bank] the function panicked: …`. A function that begins its
-//! own text like this only hides that text. An engine that says more about such a text has to [`quote`] it.
+//! own text like this only hides that text. An engine that says more about such a text has to `quote` it.
 
 use halfmoon_registry::names;
 use halfmoon_wire::FunctionName;

@@ -53,9 +53,9 @@ pub fn refill_sources(members: usize) -> usize {
 ///
 /// # Errors
 /// [`ClusterError::TooManyPending`]; [`ClusterError::BadMembers`]; [`ClusterError::WouldLoseState`] and
-/// [`ClusterError::WouldLoseLog`] if too few members stay; [`ClusterError::SizeChanged`],
-/// [`ClusterError::Unsettled`] and [`ClusterError::SizeNeedsUpgrade`] if their number cannot change like
-/// this; [`ClusterError::WasMember`] if an added node has stored something before. Errors of the store.
+/// [`ClusterError::WouldLoseLog`] if too few members stay; [`ClusterError::SizeChanged`] and
+/// [`ClusterError::Unsettled`] if their number cannot change like this;
+/// [`ClusterError::WasMember`] if an added node has stored something before. Errors of the store.
 pub fn propose_members(
     store: &dyn MetaStore,
     members: &[NodeId],
