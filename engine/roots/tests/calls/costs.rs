@@ -224,6 +224,44 @@ fn a_retry_calls_anew_unless_the_callee_has_had_an_effect() {
     }
 }
 
+/// The callee reads through a callee of its own, in a transaction, or before a side effect. The function that
+/// fails is the root, or a callee of it.
+#[test]
+fn a_retry_through_other_callees_sees_new_data_and_repeats_no_effect() {
+    let cases = [("nested", 1), ("transaction", 1), ("effect", 0)];
+    for ((callee, expected), start) in cases.into_iter().flat_map(|it| [(it, "poll"), (it, "call")])
+    {
+        let (attempts, effects) = (Arc::new(AtomicU32::new(0)), Arc::new(AtomicU32::new(0)));
+        let (counted, sent) = (Arc::clone(&attempts), Arc::clone(&effects));
+        let function = Function::new("f", move |ctx, input| match input {
+            b"call" => Ok(ctx.call("f", "poll")?.to_vec()),
+            b"poll" => {
+                ctx.write("t", "other", "")?;
+                let first = ctx.call("f", callee)?[0];
+                if first == 0 && counted.fetch_add(1, Ordering::Relaxed) < 40 {
+                    return Err(Error::retry_after(Duration::from_millis(100), "not yet"));
+                }
+                Ok(vec![first])
+            }
+            b"nested" => Ok(ctx.call("f", "look")?.to_vec()),
+            b"transaction" => ctx.transaction(|txn| Ok(vec![txn.read("t", "book")?.unwrap()[0]])),
+            b"effect" => {
+                let first = ctx.read("t", "book")?.unwrap()[0];
+                ctx.side_effect(|| sent.fetch_add(1, Ordering::Relaxed).to_string().into_bytes())?;
+                Ok(vec![first])
+            }
+            _ => Ok(vec![ctx.read("t", "book")?.unwrap()[0]]),
+        });
+        let mut engine = engine_in(SAFE_DEFAULTS, function);
+        let ended = end_of_call(&mut engine, start.as_bytes(), |engine| {
+            engine.until("a retry", |_| attempts.load(Ordering::Relaxed) > 1);
+            engine.result("fill", "second", &[1]);
+        });
+        assert_eq!(ended, Ended::Returned(vec![expected].into()), "{start}, {callee}");
+        assert_eq!(effects.load(Ordering::Relaxed), u32::from(callee == "effect"));
+    }
+}
+
 #[test]
 fn each_planted_bug_is_found() {
     let retry: fn() = a_retry_sees_new_data_unless_an_effect_has_followed_the_read;
@@ -231,6 +269,7 @@ fn each_planted_bug_is_found() {
         ("RetrySeesOldData", retry),
         ("LookForgottenAfterEffect", retry),
         ("CalleeLooksKept", a_retry_calls_anew_unless_the_callee_has_had_an_effect),
+        ("CalleeLooksKept", a_retry_through_other_callees_sees_new_data_and_repeats_no_effect),
         ("JournalForgetsPatches", a_call_that_waits_between_small_changes_stores_the_book_once),
     ]);
 }
