@@ -75,7 +75,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::ResolveUnconditional,
     ProtocolRule::UnmarkUnconditional,
     ProtocolRule::OrphanWritesEnd,
-    ProtocolRule::ChildEndsWithoutMark,
+    ProtocolRule::ChildEndsWithoutMarker,
     ProtocolRule::ScheduleUnconditional,
     ProtocolRule::ScheduleByEngineClock,
     ProtocolRule::NamesFollowRun,
@@ -83,8 +83,8 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::RoundsAlike,
     ProtocolRule::SpawnAsksNoStore,
     ProtocolRule::EntryUnchecked,
-    ProtocolRule::RunsWithoutTurn,
-    ProtocolRule::LeavesWithoutMark,
+    ProtocolRule::RunsWithoutAdmission,
+    ProtocolRule::LeavesWithoutMarker,
     ProtocolRule::AwakeHolderUncounted,
     ProtocolRule::InitUnconfirmed,
 ];
@@ -164,7 +164,7 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     // Few seeds draw these scenarios by themselves, and few of those draw a certain trouble.
     let needed = match rule {
         Some(rule) if UNDER_LASTING_FAULTS.contains(&rule) => Some(Scenario::Lasting),
-        Some("OutsideSkipsTurn") => Some(Scenario::Contention),
+        Some("OutsideSkipsGrant") => Some(Scenario::Contention),
         _ => None,
     };
     for seed in if needed.is_some() { seeds.collect() } else { likeliest_first(seeds, rule) } {

@@ -7,7 +7,7 @@ use halfmoon_wire::{
 };
 use thiserror::Error;
 
-use crate::stats::{LogStats, Marks};
+use crate::stats::{LogStats, Samples};
 use crate::store::Store;
 use crate::{Clock, Commit, TagError, TagIndex};
 
@@ -63,7 +63,7 @@ pub struct AppliedLog {
     held_bytes: usize,
     safe_point: SeqNum,
     clock: Clock,
-    marks: Marks,
+    samples: Samples,
 }
 
 /// The effect of entering an epoch.
@@ -191,7 +191,7 @@ impl AppliedLog {
             held_bytes: 0,
             safe_point: SeqNum::ZERO,
             clock: Clock::default(),
-            marks: Marks::default(),
+            samples: Samples::default(),
         }
     }
 
@@ -298,15 +298,15 @@ impl AppliedLog {
     #[must_use]
     pub fn stats(&self) -> LogStats {
         let records = self.applied().0.saturating_sub(self.tags.log_start().0);
-        let safe_point_age_ns = self.marks.age_ns(self.safe_point);
-        let (bytes, applied_bytes) = (self.marks.bytes(), self.applied_bytes());
+        let safe_point_age_ns = self.samples.age_ns(self.safe_point);
+        let (bytes, applied_bytes) = (self.samples.bytes(), self.applied_bytes());
         LogStats { records, bytes, applied_bytes, safe_point_age_ns }
     }
 
     /// The bytes of all records that were applied.
     #[must_use]
     pub fn applied_bytes(&self) -> u64 {
-        self.marks.all_bytes()
+        self.samples.all_bytes()
     }
 
     /// Makes readers find no record up to `seq`, because no storage node has the log up to there any more.
@@ -404,13 +404,13 @@ impl AppliedLog {
                     .map_err(|source| ApplyError::Payload { seq, source })?;
                 self.safe_point = self.safe_point.max(parsed.safe_point);
                 self.tags.trim(parsed.start);
-                self.marks.trim(parsed.start);
+                self.samples.trim(parsed.start);
             }
 
             self.tags.apply(seq, record.tags())?;
             self.applied_epoch = record.epoch();
             self.clock.applied(seq, record.time_ns());
-            self.marks.add(seq, record.bytes().len(), record.time_ns());
+            self.samples.add(seq, record.bytes().len(), record.time_ns());
             self.held_bytes = self.held_bytes.saturating_sub(record.bytes().len());
             on_record(&record);
             applied += 1;

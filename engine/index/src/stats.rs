@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use halfmoon_wire::SeqNum;
 
-/// The number of records between two marks. A size is wrong by at most about this many records.
-const MARK_EVERY: u64 = 64;
-/// The longest time between two marks, in ns. Ages are accurate to within this time.
-const MARK_EVERY_NS: u64 = 1_000_000_000;
+/// The number of records between two samples. A size is wrong by at most about this many records.
+const SAMPLE_EVERY: u64 = 64;
+/// The longest time between two samples, in ns. Ages are accurate to within this time.
+const SAMPLE_EVERY_NS: u64 = 1_000_000_000;
 
 /// The size and the age of the untrimmed part of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -23,10 +23,10 @@ pub struct LogStats {
     pub safe_point_age_ns: u64,
 }
 
-/// Remembers the size of the log and the time at some positions, the *marks*.
+/// Remembers the size of the log and the time at some positions, the *samples*.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
-    marks: VecDeque<Mark>,
+pub(crate) struct Samples {
+    samples: VecDeque<Sample>,
     /// Bytes of all records so far.
     bytes: u64,
     /// The timestamp of the last record.
@@ -34,7 +34,7 @@ pub(crate) struct Marks {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct Sample {
     /// The position of a record.
     seq: SeqNum,
     /// Bytes of all records before it.
@@ -43,29 +43,30 @@ struct Mark {
     time_ns: u64,
 }
 
-impl Marks {
+impl Samples {
     /// Notes the size and the timestamp of the next record.
     pub(crate) fn add(&mut self, seq: SeqNum, bytes: usize, time_ns: u64) {
-        let is_due = |last: &Mark| {
-            seq.0 > last.seq.0 + MARK_EVERY || time_ns.saturating_sub(last.time_ns) >= MARK_EVERY_NS
+        let is_due = |last: &Sample| {
+            seq.0 > last.seq.0 + SAMPLE_EVERY
+                || time_ns.saturating_sub(last.time_ns) >= SAMPLE_EVERY_NS
         };
-        if self.marks.back().is_none_or(is_due) {
-            self.marks.push_back(Mark { seq, bytes: self.bytes, time_ns });
+        if self.samples.back().is_none_or(is_due) {
+            self.samples.push_back(Sample { seq, bytes: self.bytes, time_ns });
         }
         self.bytes += bytes as u64;
         self.time_ns = time_ns;
     }
 
-    /// Notes that the log now begins after `start`, and drops the marks that are no longer needed.
+    /// Notes that the log now begins after `start`, and drops the samples that are no longer needed.
     pub(crate) fn trim(&mut self, start: SeqNum) {
-        while self.marks.get(1).is_some_and(|second| second.seq <= start.next()) {
-            self.marks.pop_front();
+        while self.samples.get(1).is_some_and(|second| second.seq <= start.next()) {
+            self.samples.pop_front();
         }
     }
 
-    /// Bytes of the log. These include a few trimmed records, because they are counted from a mark on.
+    /// Bytes of the log. These include a few trimmed records, because they are counted from a sample on.
     pub(crate) fn bytes(&self) -> u64 {
-        self.marks.front().map_or(0, |first| self.bytes - first.bytes)
+        self.samples.front().map_or(0, |first| self.bytes - first.bytes)
     }
 
     /// Bytes of all records so far.
@@ -75,9 +76,11 @@ impl Marks {
 
     /// How much older the record at `seq` is than the last one, in ns.
     pub(crate) fn age_ns(&self, seq: SeqNum) -> u64 {
-        let after = self.marks.partition_point(|mark| mark.seq <= seq);
-        let mark = after.checked_sub(1).and_then(|last| self.marks.get(last));
-        mark.or(self.marks.front()).map_or(0, |mark| self.time_ns.saturating_sub(mark.time_ns))
+        let after = self.samples.partition_point(|sample| sample.seq <= seq);
+        let sample = after.checked_sub(1).and_then(|last| self.samples.get(last));
+        sample
+            .or(self.samples.front())
+            .map_or(0, |sample| self.time_ns.saturating_sub(sample.time_ns))
     }
 }
 
@@ -87,27 +90,27 @@ mod tests {
 
     #[test]
     fn the_size_shrinks_as_the_log_is_trimmed() {
-        let mut marks = Marks::default();
-        assert_eq!(marks.bytes(), 0);
-        (1..=1000).for_each(|seq| marks.add(SeqNum(seq), 10, 0));
-        assert_eq!(marks.bytes(), 10_000);
+        let mut samples = Samples::default();
+        assert_eq!(samples.bytes(), 0);
+        (1..=1000).for_each(|seq| samples.add(SeqNum(seq), 10, 0));
+        assert_eq!(samples.bytes(), 10_000);
 
         for start in [1, 64, 65, 500, 999, 1000] {
-            marks.trim(SeqNum(start));
-            let (bytes, exact) = (marks.bytes(), (1000 - start) * 10);
-            assert!((exact..=exact + 10 * (MARK_EVERY + 1)).contains(&bytes), "{start}: {bytes}");
-            assert_eq!(marks.all_bytes(), 10_000);
+            samples.trim(SeqNum(start));
+            let (bytes, exact) = (samples.bytes(), (1000 - start) * 10);
+            assert!((exact..=exact + 10 * (SAMPLE_EVERY + 1)).contains(&bytes), "{start}: {bytes}");
+            assert_eq!(samples.all_bytes(), 10_000);
         }
-        assert!(marks.marks.len() <= 2);
+        assert!(samples.samples.len() <= 2);
     }
 
     #[test]
     fn ages_are_accurate_even_in_a_log_that_hardly_grows() {
-        let mut marks = Marks::default();
-        assert_eq!(marks.age_ns(SeqNum(0)), 0);
-        (1..=9).for_each(|seq| marks.add(SeqNum(seq), 10, seq * MARK_EVERY_NS));
-        assert_eq!([1, 5, 9].map(|seq| marks.age_ns(SeqNum(seq)) / MARK_EVERY_NS), [8, 4, 0]);
-        marks.trim(SeqNum(5));
-        assert_eq!([1, 7].map(|seq| marks.age_ns(SeqNum(seq)) / MARK_EVERY_NS), [3, 2]);
+        let mut samples = Samples::default();
+        assert_eq!(samples.age_ns(SeqNum(0)), 0);
+        (1..=9).for_each(|seq| samples.add(SeqNum(seq), 10, seq * SAMPLE_EVERY_NS));
+        assert_eq!([1, 5, 9].map(|seq| samples.age_ns(SeqNum(seq)) / SAMPLE_EVERY_NS), [8, 4, 0]);
+        samples.trim(SeqNum(5));
+        assert_eq!([1, 7].map(|seq| samples.age_ns(SeqNum(seq)) / SAMPLE_EVERY_NS), [3, 2]);
     }
 }

@@ -171,16 +171,16 @@ pub enum Broken {
     OwnTime,
     /// So is its replay.
     TimeUnrecorded,
-    /// A transaction that needs a turn does not claim one.
+    /// A transaction that needs a grant does not claim one.
     WaiterNeverClaims,
-    /// A turn serves a transaction that needs the objects of another claim.
-    AnyTurnServes,
-    /// A turn begins although earlier claims have some of its objects.
-    TurnsOverlap,
-    /// No record ends a turn.
-    TurnEndsUnannounced,
-    /// The turn of a dead engine never ends.
-    TurnWithoutEnd,
+    /// A grant serves a transaction that needs the objects of another claim.
+    AnyGrantServes,
+    /// A grant begins although earlier claims have some of its objects.
+    GrantsOverlap,
+    /// No record ends a grant.
+    GrantEndsUnannounced,
+    /// The grant of a dead engine never ends.
+    GrantWithoutEnd,
     /// A commit has no condition on an object of which it writes a range.
     RangeIsNoRead,
     /// A checkpoint does not remember the value of which a range was written.
@@ -222,13 +222,13 @@ pub enum Broken {
     LetterToSleeper,
     /// A promise is resolved although it was resolved since it was read.
     ResolveUnconditional,
-    /// A mark is deleted although it was written again since it was read.
+    /// A marker is deleted although it was written again since it was read.
     UnmarkUnconditional,
     /// A child writes its end for a parent that has ended.
     OrphanWritesEnd,
-    /// A child writes its end without a mark, so its parent is not woken.
-    ChildEndsWithoutMark,
-    /// A child leaves the mark out although its parent may have been suspended since it has looked.
+    /// A child writes its end without a marker, so its parent is not woken.
+    ChildEndsWithoutMarker,
+    /// A child leaves the marker out although its parent may have been suspended since it has looked.
     AwakeParentUnchecked,
     /// The run of a schedule is started although the plan has changed since it was read.
     ScheduleUnconditional,
@@ -257,31 +257,31 @@ pub enum Broken {
     /// The reply of a root that has started as a holder does not wait for its Init.
     ReplyBeforeEntry,
     /// An attempt that enters as a holder and one that enters as a waiter share a run.
-    RunWithoutTurn,
+    RunWithoutAdmission,
     /// The function of a waiter runs.
-    RunsWithoutTurn,
+    RunsWithoutAdmission,
     /// The Suspend of a waiter does not mark its line.
-    WaitsWithoutMark,
+    WaitsWithoutMarker,
     /// The Suspend of a holder does not write the object of its line.
     HolderSleepsUnseen,
     /// A Finish does not mark its line.
-    LeavesWithoutMark,
+    LeavesWithoutMarker,
     /// The Finish of a waiter does not mark its line.
     CancelMarksNobody,
-    /// A Finish does not mark its line, although a member was suspended since it looked.
+    /// A Finish does not mark its line, although an entrant was suspended since it looked.
     LeavesUnchecked,
-    /// The members that are awake do not count when turns are given.
+    /// The entrants that are awake do not count when waiters are admitted.
     AwakeHolderUncounted,
-    /// A turn is given although the limits have changed since the engine looked.
-    TurnIgnoresRelease,
-    /// The mark of a line is deleted although it was written again since it was read.
+    /// A waiter is admitted although the limits have changed since the engine looked.
+    AdmissionIgnoresRelease,
+    /// The marker of a line is deleted although it was written again since it was read.
     LineUnmarkedUnconditionally,
-    /// The object of a line is deleted while members are suspended.
+    /// The object of a line is deleted while entrants are suspended.
     LineDeletedEarly,
-    /// A turn is given although the pace has changed since it was read.
+    /// A waiter is admitted although the pace has changed since it was read.
     PaceUnchecked,
-    /// A turn is given when the engine's clock says so.
-    TurnByEngineClock,
+    /// A waiter is admitted when the engine's clock says so.
+    AdmissionByEngineClock,
     /// The pace of a line is deleted before the next start is allowed.
     PaceDeletedEarly,
     /// A stored value is deleted while the record that will name it is still on its way to the log.

@@ -14,8 +14,8 @@ use crate::{INPUT_INLINE_MAX_BYTES, Object};
 const OTHER_BYTES: usize = INPUT_INLINE_MAX_BYTES + 24 * 1024;
 /// The most bytes of names, keys and values in the writes of a narrow record.
 pub(crate) const WRITES_MAX_BYTES: usize = narrow::RECORD_MAX_BYTES - OTHER_BYTES;
-/// The most writes of a batch, and of a record from outside with its marks, since version 13. With the least
-/// `log_table_mib`, the sequencer still takes so many.
+/// The most writes of a batch, and of a record from outside with its markers, since version 13. With the
+/// least `log_table_mib`, the sequencer still takes so many.
 pub(crate) const WIDE_WRITES_MAX: usize = 480;
 /// The most bytes with which a record names a stored value and its patches.
 pub(crate) const NAMING_BYTES: usize = 64;
@@ -55,7 +55,7 @@ pub(crate) fn inline_max_if_packed<'a>(
         let is_next_table = table.replace(&object.table) != Some(&object.table);
         usize::from(is_next_table) * TABLE_BYTES + WRITE_BYTES + object.key.len() + len
     });
-    // The tally has not counted the name of the table of marks. With the lower limit, no write takes more
+    // The tally has not counted the name of the table of markers. With the lower limit, no write takes more
     // than the tally has counted.
     let fits = bytes.sum::<usize>() <= TXN_WRITES_MAX_BYTES + TABLE_BYTES;
     if fits { usual_max } else { usual_max.min(SHORT_MAX_BYTES - NAMING_BYTES) }

@@ -262,9 +262,9 @@ async fn body_of<O: Ops>(
     let object = object.clone();
     let (transaction, writes) = match (attempt.defers_checkpoint(read), table.watched) {
         (false, false) => return Ok(Body::Write { object, value }),
-        (false, true) => (PLAIN_WRITE, watch::with_mark(object, value)), // V1
+        (false, true) => (PLAIN_WRITE, watch::with_marker(object, value)), // V1
         (true, false) => (WRITE_BEFORE_FENCE, vec![(object, value)]),
-        (true, true) => (WRITE_BEFORE_FENCE, watch::with_mark(object, value)),
+        (true, true) => (WRITE_BEFORE_FENCE, watch::with_marker(object, value)),
     };
     Ok(Body::Commit { transaction, cursor: attempt.point.cursor, followed: None, writes })
 }

@@ -2,7 +2,7 @@
 //! That end is a promise, so the rules of [waits](crate::wait) and of [watched objects](crate::watch) hold.
 //!
 //! - H1. The step that starts a child also writes the child's [object](child), which says that it runs.
-//! - H2. The child's Finish writes its end into that object, with a mark, on the condition that the object
+//! - H2. The child's Finish writes its end into that object, with a marker, on the condition that the object
 //!   still exists. So the end is kept for as long as the parent sleeps.
 //! - H3. A parent deletes the objects of its children by its own Finish or just before, however it ends. A
 //!   replay still finds them, because it reads at earlier cursors. So no object is left, and none is written
@@ -14,8 +14,8 @@
 //!   calls with one key share nothing, and a restored cluster repeats the same call (N1).
 //! - H6. A call keeps the way in which it was begun, whatever is deployed since. A detached root would get
 //!   the id of the callee whose place it takes, and would do that one's work again.
-//! - H7. The end of a child needs no mark if its parent is awake. The Finish then has the condition that the
-//!   parent was not suspended since. A later Suspend finds the end, or is refused (Z3).
+//! - H7. The end of a child needs no marker if its parent is awake. The Finish then has the condition that
+//!   the parent was not suspended since. A later Suspend finds the end, or is refused (Z3).
 
 use halfmoon_wire::limits::narrow;
 use halfmoon_wire::wait::{self, child};
@@ -233,8 +233,8 @@ impl<O: Ops> Attempt<O> {
         let id = ValueId(self.ops.nonce());
         // The end has one byte more than the result.
         let stored = store(&self.ops, self.ops.inline_max_bytes() + 1, &object, id, &end).await?;
-        if !is_known_awake(&self.ops, parent, at).await? && !broken!(ChildEndsWithoutMark) {
-            return Ok(watch::with_mark(object, Some(stored)));
+        if !is_known_awake(&self.ops, parent, at).await? && !broken!(ChildEndsWithoutMarker) {
+            return Ok(watch::with_marker(object, Some(stored)));
         }
 
         if !broken!(AwakeParentUnchecked) {

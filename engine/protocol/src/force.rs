@@ -155,10 +155,11 @@ pub async fn cancel_unreadable<O: Ops>(
     keys: Vec<Vec<u8>>,
     at: SeqNum,
 ) -> ProtocolResult<Woke, O> {
-    // The root has to leave its line like any member, so that the next one gets its turn.
+    // The root has to leave its line like any entrant, so that the next one is admitted.
     image.init.queuing =
-        keys.iter().find_map(|key| Standing::parse(key)).map(|Standing { line, member }| {
-            let ticket = Ticket { line, number: Some(member.number), has_turn: !member.is_waiter };
+        keys.iter().find_map(|key| Standing::parse(key)).map(|Standing { line, entrant }| {
+            let ticket =
+                Ticket { line, number: Some(entrant.number), is_admitted: !entrant.is_waiter };
             Box::new(Queuing { ticket: Some(ticket), ..Queuing::default() })
         });
     let others = keys.into_iter().map(wait::object).collect();

@@ -107,7 +107,8 @@ pub fn run(
 /// The run of a root that would have the run `run` without a ticket. An attempt that enters its line as a
 /// holder belongs to another run than one that enters as a waiter.
 pub(crate) fn run_in_line(run: RunId, ticket: Option<Ticket>) -> RunId {
-    let is_holder = ticket.is_some_and(|ticket| ticket.has_turn) && !broken!(RunWithoutTurn);
+    let is_holder =
+        ticket.is_some_and(|ticket| ticket.is_admitted) && !broken!(RunWithoutAdmission);
     RunId(if is_holder { !run.0 } else { run.0 })
 }
 

@@ -32,7 +32,7 @@
 //! | D | [`outside`]: reads and writes without a function | Q | [`batch`]: writes that share a record |
 //! | N | `scan` | G | `many`: reads of many objects at once |
 //! | A | [`side_effect`] | K | `rounds`: loops under one id |
-//! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for their turn |
+//! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for admission |
 //! | P | `patches`: small changes of large values | J | [`following`]: commits that do not wait for a flush |
 //! | CW | `checked`: writes of what was read | RR | `reread`: reads that are made anew |
 //! | FR | `fresh`: roots that miss nothing | | |

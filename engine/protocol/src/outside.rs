@@ -5,7 +5,7 @@
 //! as that of a cancelled root is: it may take effect, or not, but never over a later write.
 //!
 //! - D1. Where the log has the objects, the writes are a record with their tags. So transactions notice them.
-//!   In a watched table, that record has the marks, too (V1).
+//!   In a watched table, that record has the markers, too (V1).
 //! - D2. Where cells have the objects, a record comes first, and its position is the rank of the writes. So
 //!   they are above all writes that have ended, and below those of later roots (W3).
 //! - D3. During a switch, the writes go to both places (X2).
@@ -145,15 +145,15 @@ async fn begin_if<O: Ops>(
     let values = objects.iter().zip(&logged).map(|((object, _), value)| (object, value.as_ref()));
     let mut writes = store_all(ops, values, |_| ValueId(ops.nonce())).await?; // R2
     if table.watched {
-        let with_mark = |(object, stored)| watch::with_mark(object, stored);
-        writes = writes.into_iter().flat_map(with_mark).collect();
+        let with_marker = |(object, stored)| watch::with_marker(object, stored);
+        writes = writes.into_iter().flat_map(with_marker).collect();
     }
 
     let (mut reservation, all) =
         (ops.reservation(Tag(0)), objects.iter().map(|(it, _)| (it, Access::Write)));
     let is_wanted =
         all.clone().any(|(object, access)| reservation.is_contended(object.tag(), access));
-    if is_wanted && !halfmoon_wire::broken!(OutsideSkipsTurn) {
+    if is_wanted && !halfmoon_wire::broken!(OutsideSkipsGrant) {
         reservation.reserve(all).await.map_err(Stop::Ops)?; // D5
     }
     Ok(append(writes).await?.map(|seq| table.switching.map(|_| switching::rank_of(seq)))) // D3

@@ -1,29 +1,30 @@
 //! Queues: at most so many roots of a [line](halfmoon_wire::wait::line) run at once, in the order of their
 //! entry, and no faster than a rate.
 //!
-//! No object says who holds a line, so a place cannot leak. Every engine derives the members from the log
+//! No object says who holds a line, so a place cannot leak. Every engine derives the entrants from the log
 //! ([`Lines`](crate::lines::Lines)), and a root is one from its first Init to its Finish.
 //!
 //! - L1. A root enters with its Init, which has the tag of the line. The position of that record is the
 //!   root's number. An entry has no condition on its line, so a busy line refuses nobody.
-//! - L2. A waiter runs nothing. It is suspended, and the Wake that is its *turn* makes it a holder. An engine
-//!   gives the turn to those of the first `at_once` members that wait. Only members in front of them can
+//! - L2. A waiter runs nothing. It is suspended, and the Wake that is its *admission* makes it a holder. An
+//!   engine admits those of the first `at_once` entrants that wait. Only entrants in front of them can
 //!   leave, so any engine decides the same at any later position, unless the limits have changed.
-//! - L3. A line without suspended members may have room at a root's cursor. The root then enters as a holder,
-//!   and its function starts at once. Its Init has the condition that nobody has entered since, and its reply
-//!   waits for the Init. If the log refuses that, the root starts over as a waiter, in another run.
-//! - L4. Each Suspend of a member writes the line's object. That of a waiter also *marks* the line. A Finish
-//!   marks the line if the object exists, and otherwise has the condition that it was not written since.
-//! - L5. An engine gives all turns that are due at some position after a mark. Only then does it delete the
-//!   mark, on the condition that it was not written again. It deletes the line's object, too, if no member is
-//!   suspended and none was since.
-//! - L6. Under a rate, each turn and each repeated attempt first writes its time into the line's *pace*, on
-//!   the condition that the pace is unchanged. The same record writes a mark for the next possible time. That
-//!   mark deletes the pace once the time has passed. No root enters as a holder.
-//! - L7. A release may change the keys of a queue without members, on the condition that no root has entered
+//! - L3. A line without suspended entrants may have room at a root's cursor. The root then enters as a
+//!   holder, and its function starts at once. Its Init has the condition that nobody has entered since, and
+//!   its reply waits for the Init. If the log refuses that, the root starts over as a waiter, in another run.
+//! - L4. Each Suspend of an entrant writes the line's object. That of a waiter also *marks* the line. A
+//!   Finish marks the line if the object exists, and otherwise has the condition that it was not written
+//!   since.
+//! - L5. An engine makes all admissions that are due at some position after a marker. Only then does it
+//!   delete the marker, on the condition that it was not written again. It deletes the line's object, too, if
+//!   no entrant is suspended and none was since.
+//! - L6. Under a rate, each admission and each repeated attempt first writes its time into the line's *pace*,
+//!   on the condition that the pace is unchanged. The same record writes a marker for the next possible time.
+//!   That marker deletes the pace once the time has passed. No root enters as a holder.
+//! - L7. A release may change the keys of a queue without entrants, on the condition that no root has entered
 //!   the queue since. Each entry has the condition that no such release has come since its line was chosen.
 
-use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Ticket};
+use halfmoon_wire::wait::line::{Line, LineMarker, Queuing, Ticket};
 use halfmoon_wire::wait::{Image, Rest};
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, tag};
 
@@ -40,8 +41,8 @@ pub const RESERVE_AHEAD_NS: u64 = 1_000_000_000;
 pub const PACE_WRONG_NS: u64 = 60 * RESERVE_AHEAD_NS;
 /// The most time that a line makes up for after a late start, in ns. Timers are always a little late.
 const CATCH_UP_MAX_NS: u64 = 10_000_000;
-/// The most turns of one line that are under way at once. Each has its root's input.
-const TURNS_AT_ONCE: usize = 16;
+/// The most admissions of one line that are under way at once. Each has its root's input.
+const ADMISSIONS_AT_ONCE: usize = 16;
 
 /// The limits of each line of a queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,7 +69,7 @@ pub struct Sight<'a> {
     pub now_ns: u64,
     /// The limits that are declared there.
     pub limits: Limits,
-    /// The first `at_once` members.
+    /// The first `at_once` entrants.
     pub head: &'a Head,
 }
 
@@ -87,14 +88,14 @@ impl Paced {
         let is_unchanged = change::unchanged(&self.line.pace(), at);
         let is_due = Condition::NotBefore { time_ns: self.at_ns };
         let conditions =
-            [(is_unchanged, broken!(PaceUnchecked)), (is_due, broken!(TurnByEngineClock))];
+            [(is_unchanged, broken!(PaceUnchecked)), (is_due, broken!(AdmissionByEngineClock))];
         conditions
             .into_iter()
             .filter_map(|(condition, is_left_out)| (!is_left_out).then_some(condition))
     }
 
     pub(crate) fn writes(self) -> Writes {
-        let timer = LineMark::timer(self.line, self.at_ns.saturating_add(self.interval_ns));
+        let timer = LineMarker::timer(self.line, self.at_ns.saturating_add(self.interval_ns));
         let pace = Stored::Inline(self.at_ns.to_le_bytes().to_vec());
         vec![(self.line.pace(), Some(pace)), empty(timer.object())]
     }
@@ -107,10 +108,10 @@ impl<O: Ops> Attempt<O> {
         self.identity.queuing.as_ref()?.ticket
     }
 
-    /// Whether this root waits for its turn. The driver then calls [`Self::wait_in_line`].
+    /// Whether this root waits for admission. The driver then calls [`Self::wait_in_line`].
     #[must_use]
     pub fn is_waiter(&self) -> bool {
-        self.ticket().is_some_and(|ticket| !ticket.has_turn) && !broken!(RunsWithoutTurn)
+        self.ticket().is_some_and(|ticket| !ticket.is_admitted) && !broken!(RunsWithoutAdmission)
     }
 
     /// Suspends a waiter (L2). Returns if that has met a conflict.
@@ -132,7 +133,8 @@ impl<O: Ops> Attempt<O> {
 
     /// The further conditions of this root's first Init (L3, L7).
     pub(crate) fn conditions_of_entry(&self) -> impl Iterator<Item = Condition> + use<O> {
-        let as_holder = self.ticket().filter(|ticket| ticket.has_turn && !broken!(EntryUnchecked));
+        let as_holder =
+            self.ticket().filter(|ticket| ticket.is_admitted && !broken!(EntryUnchecked));
         let after = self.identity.horizon;
         let tags = as_holder.into_iter().flat_map(|ticket| [ticket.line.tag(), tag::registry()]);
         let of_any = self.ticket().map(|_| has_same_keys(after));
@@ -164,15 +166,16 @@ impl<O: Ops> Attempt<O> {
     /// it marks the line.
     pub(crate) async fn leave_line(
         &self,
-        Ticket { line, has_turn, .. }: Ticket,
+        Ticket { line, is_admitted, .. }: Ticket,
         at: SeqNum,
         writes: &mut Writes,
         conditions: &mut Vec<Condition>,
     ) -> ProtocolResult<bool, O> {
         let has_sleepers = may_have_sleepers(&self.ops, line, at).await?;
-        let is_left_out = broken!(LeavesWithoutMark) || broken!(CancelMarksNobody) && !has_turn;
+        let is_left_out =
+            broken!(LeavesWithoutMarker) || broken!(CancelMarksNobody) && !is_admitted;
         if has_sleepers && !is_left_out {
-            writes.push(empty(LineMark::at_once(line, at).object()));
+            writes.push(empty(LineMarker::at_once(line, at).object()));
         } else if !has_sleepers && !broken!(LeavesUnchecked) {
             conditions.push(change::unchanged(&line.object(), at));
         }
@@ -189,7 +192,7 @@ pub(crate) fn has_same_keys(after: SeqNum) -> Condition {
 /// The tags that the record with this Init needs, if a root enters a line by it (L1, L7).
 pub(crate) fn tags_of_entry(init: &Init) -> impl Iterator<Item = Tag> + use<> {
     let enters = |ticket: &Ticket| {
-        ticket.number.is_none() && (ticket.has_turn || !broken!(WaiterEntersWithoutTag))
+        ticket.number.is_none() && (ticket.is_admitted || !broken!(WaiterEntersWithoutTag))
     };
     let entered = init.ticket().filter(enters).into_iter();
     entered.flat_map(|Ticket { line, .. }| [line.tag(), tag::queue(line.queue)])
@@ -197,58 +200,58 @@ pub(crate) fn tags_of_entry(init: &Init) -> impl Iterator<Item = Tag> + use<> {
 
 /// What the Suspend with this image writes for the root's line, besides its standing (L4).
 pub(crate) fn writes_of_suspend(image: &Image, at: SeqNum) -> Writes {
-    let Some(Ticket { line, has_turn, .. }) = image.init.ticket() else { return Writes::new() };
+    let Some(Ticket { line, is_admitted, .. }) = image.init.ticket() else { return Writes::new() };
     let mut writes = Writes::new();
-    if !has_turn || !broken!(HolderSleepsUnseen) {
+    if !is_admitted || !broken!(HolderSleepsUnseen) {
         writes.push(empty(line.object()));
     }
-    if matches!(image.rest, Rest::InLine { .. }) && !broken!(WaitsWithoutMark) {
-        writes.push(empty(LineMark::at_once(line, at).object()));
+    if matches!(image.rest, Rest::InLine { .. }) && !broken!(WaitsWithoutMarker) {
+        writes.push(empty(LineMarker::at_once(line, at).object()));
     }
     writes
 }
 
-/// Whether a member of a line may be suspended at the position `at`.
+/// Whether an entrant of a line may be suspended at the position `at`.
 pub async fn may_have_sleepers<O: Ops>(ops: &O, line: Line, at: SeqNum) -> ProtocolResult<bool, O> {
     Ok(watch::marked_at(ops, &line.object(), at).await?.is_some())
 }
 
-/// Marks a few lines. A mark decides nothing, so a needless one is harmless. The caller holds the log from
+/// Marks a few lines. A marker decides nothing, so a needless one is harmless. The caller holds the log from
 /// `at` on.
-pub async fn mark<O: Ops>(ops: &O, lines: &[Line], at: SeqNum) -> ProtocolResult<(), O> {
-    let writes = lines.iter().map(|line| empty(LineMark::at_once(*line, at).object())).collect();
+pub async fn marker<O: Ops>(ops: &O, lines: &[Line], at: SeqNum) -> ProtocolResult<(), O> {
+    let writes = lines.iter().map(|line| empty(LineMarker::at_once(*line, at).object())).collect();
     change::append(ops, Body::Change { writes }, Vec::new(), at).await.map(drop)
 }
 
-/// Does what a mark asks for (L5), and returns the number of turns that this has given. The mark stays if
-/// another record was faster. `prepare` gets the image of each root before its turn.
-pub async fn clear_mark<O: Ops>(
+/// Does what a marker asks for (L5), and returns the number of roots that this has admitted. The marker stays
+/// if another record was faster. `prepare` gets the image of each root before its admission.
+pub async fn clear_marker<O: Ops>(
     ops: &O,
-    mark: LineMark,
+    marker: LineMarker,
     sight: &Sight<'_>,
     prepare: impl Fn(&mut Image),
 ) -> ProtocolResult<usize, O> {
-    let (line, object, at) = (mark.line, mark.object(), sight.at);
+    let (line, object, at) = (marker.line, marker.object(), sight.at);
     if watch::marked_at(ops, &object, at).await?.is_none() {
         return Ok(0);
     }
 
     let (mut writes, mut conditions) = (Writes::new(), Vec::new());
-    let (turns, is_done) = match sight.limits.interval_ns {
-        None if mark.at_ns == 0 => give_turns(ops, sight, &prepare).await?,
+    let (admissions, is_done) = match sight.limits.interval_ns {
+        None if marker.at_ns == 0 => admit_all(ops, sight, &prepare).await?,
         None => {
             writes.push((line.pace(), None));
             conditions.push(change::unchanged(&line.pace(), at));
-            give_turns(ops, sight, &prepare).await?
+            admit_all(ops, sight, &prepare).await?
         }
         Some(interval_ns) => {
             let next = next_start(ops, line, interval_ns, at, sight.now_ns).await?;
-            let timer = LineMark::timer(line, next.at_ns);
+            let timer = LineMarker::timer(line, next.at_ns);
             if next.at_ns > sight.now_ns && !broken!(PaceDeletedEarly) {
                 writes.push(empty(timer.object()));
-                (0, timer != mark)
+                (0, timer != marker)
             } else if let Some(first) = first_waiter(ops, sight).await? {
-                let is_woken = give_turn(ops, first, Some(next), &prepare).await?;
+                let is_woken = admit(ops, first, Some(next), &prepare).await?;
                 (usize::from(is_woken), is_woken)
             } else {
                 writes.push((line.pace(), None));
@@ -258,7 +261,7 @@ pub async fn clear_mark<O: Ops>(
         }
     };
     if !is_done {
-        return Ok(turns);
+        return Ok(admissions);
     }
 
     if !broken!(LineUnmarkedUnconditionally) {
@@ -269,7 +272,7 @@ pub async fn clear_mark<O: Ops>(
         writes.push((line.object(), None));
         conditions.push(change::unchanged(&line.object(), at));
     }
-    change::append(ops, Body::Change { writes }, conditions, at).await.map(|_| turns)
+    change::append(ops, Body::Change { writes }, conditions, at).await.map(|_| admissions)
 }
 
 /// Takes the next time that a line's rate allows, for a repeated attempt of a holder (L6). The caller holds
@@ -291,34 +294,34 @@ pub async fn reserve<O: Ops>(
     Ok(appended.await?.map(|_| Reserved::At(next.at_ns)))
 }
 
-/// Gives the turn to all waiters at the head of a line. Returns how many have got it, and whether that is all
+/// Admits all waiters at the head of a line. Returns how many it has admitted, and whether that is all
 /// of them.
-async fn give_turns<O: Ops>(
+async fn admit_all<O: Ops>(
     ops: &O,
     sight: &Sight<'_>,
     prepare: &impl Fn(&mut Image),
 ) -> ProtocolResult<(usize, bool), O> {
     let give = async |root: &InstanceId| match find_waiter(ops, *root, sight.at).await? {
-        Some(asleep) => give_turn(ops, asleep, None, prepare).await.map(Some),
+        Some(asleep) => admit(ops, asleep, None, prepare).await.map(Some),
         None => Ok(None),
     };
 
     let (waiters, mut outcomes) = (sight.head.sleeping_waiters().collect::<Vec<_>>(), Vec::new());
-    for some in waiters.chunks(TURNS_AT_ONCE) {
+    for some in waiters.chunks(ADMISSIONS_AT_ONCE) {
         outcomes.extend(ops.all(some.iter().map(&give)).await?.into_iter().flatten());
     }
-    let turns = outcomes.iter().filter(|is_woken| **is_woken).count();
-    Ok((turns, turns == outcomes.len()))
+    let admissions = outcomes.iter().filter(|is_woken| **is_woken).count();
+    Ok((admissions, admissions == outcomes.len()))
 }
 
-async fn give_turn<O: Ops>(
+async fn admit<O: Ops>(
     ops: &O,
     mut asleep: Asleep,
     paced: Option<Paced>,
     prepare: &impl Fn(&mut Image),
 ) -> ProtocolResult<bool, O> {
     prepare(&mut asleep.image);
-    Ok(suspend::wake(ops, asleep, Reason::Turn(paced)).await? == Woke::Yes)
+    Ok(suspend::wake(ops, asleep, Reason::Admission(paced)).await? == Woke::Yes)
 }
 
 async fn first_waiter<O: Ops>(ops: &O, sight: &Sight<'_>) -> ProtocolResult<Option<Asleep>, O> {
@@ -354,7 +357,7 @@ pub async fn last_start_ns<O: Ops>(
 /// from a wrong clock, or another timer has replaced this one.
 pub async fn is_next_start<O: Ops>(
     ops: &O,
-    timer: LineMark,
+    timer: LineMarker,
     interval_ns: u64,
     at: SeqNum,
     now_ns: u64,

@@ -10,7 +10,7 @@
 //! - RR2. The record names the stretch by [`Attempt::cursor_moves`] at its beginning. A replay takes it
 //!   there.
 //! - RR3. A stretch of plain reads is made anew as a transaction, which the write commits. So it takes its
-//!   turn, and follows pending commits. If the function does something else this time, the transaction
+//!   grant, and follows pending commits. If the function does something else this time, the transaction
 //!   commits first, without a write.
 //! - RR4. For any other stretch, the instance reserves the object, and appends an empty step that moves the
 //!   cursor. It keeps the reservation until the write. Several such steps may follow each other.

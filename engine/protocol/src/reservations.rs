@@ -10,16 +10,16 @@
 //!   reservation.
 //! - Q3. A reservation ends when its transaction does, or after some time. So a transaction that hangs does
 //!   not stop the others. The time is longer for a body that takes longer.
-//! - Q4. Reservations are in the memory of one engine. Engines that want the same objects take *turns*. An
+//! - Q4. Reservations are in the memory of one engine. Engines that want the same objects get *grants*. An
 //!   engine asks for one by a *claim* in the log: if a transaction has lost to another engine in spite of its
 //!   reservation, or if one waits behind another claim. The claims of an object come in their order in the
 //!   log.
-//! - Q5. A turn serves the transactions that wait when it begins, its *members*. A record right behind their
-//!   last commit ends it. A transaction that needs an object of another claim is no member. Its own claim
-//!   names that, too.
-//! - Q6. A turn of another engine ends if that has not committed for some time. So a dead engine costs one
+//! - Q5. A grant serves the transactions that wait when it begins, its *participants*. A record right behind
+//!   their last commit ends it. A transaction that needs an object of another claim is no participant. Its
+//!   own claim names that, too.
+//! - Q6. A grant of another engine ends if that has not committed for some time. So a dead engine costs one
 //!   pause.
-//! - Q7. A member that has lost in a turn keeps its next reservation, and so the turn, until it has
+//! - Q7. A participant that has lost in a grant keeps its next reservation, and so the grant, until it has
 //!   committed.
 //! - Q8. Each object of a reservation or a claim has an [`Access`]. Only those whose accesses clash wait for
 //!   each other. So a setting that all transactions read ties none of them together.
@@ -51,7 +51,7 @@ pub const RESERVATION_MIN_NS: u64 = 250_000_000;
 /// The most transactions and writes of one engine that have a reservation or wait for one. Further ones go on
 /// without a reservation. This is far more than an engine has workers.
 pub const TICKETS_MAX: usize = 16 * 1024;
-/// The most objects of one reservation: as many as a transaction can read and write, with their marks.
+/// The most objects of one reservation: as many as a transaction can read and write, with their markers.
 pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + 2 * TXN_WRITES_MAX;
 /// The same before lane version 13. Older engines parse no longer claim.
 pub const NARROW_OBJECTS_MAX: usize = narrow::READS_MAX + narrow::WRITES_MAX;
@@ -114,29 +114,29 @@ struct Arrival(u64);
 #[derive(Clone, Debug)]
 struct Request {
     objects: Objects,
-    /// How long the reservation lasts once it is granted.
+    /// How long the reservation lasts once it is held.
     duration_ns: u64,
-    /// Whether the transaction wants a turn for all of its objects, even if no other engine has claimed one.
-    needs_turn: bool,
+    /// Whether the transaction wants a grant for all of its objects, even if no other engine has claimed one.
+    needs_grant: bool,
 }
 
-/// A request that waits, or that was granted.
+/// A request that waits, or that is held.
 #[derive(Clone, Debug)]
 struct Ticket {
     request: Request,
     state: State,
-    /// The turn of which the transaction is a member.
-    turn: Option<Tag>,
+    /// The grant of which the transaction is a participant.
+    grant: Option<Tag>,
     waker: Option<Waker>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    /// The transaction waits for a turn of this engine, or for the end of those of others.
+    /// The transaction waits for a grant of this engine, or for the end of those of others.
     BehindClaim,
     /// It waits for other transactions of this engine.
     Queued,
-    Granted {
+    Held {
         until_ns: u64,
     },
 }
@@ -164,7 +164,7 @@ struct Pace {
 pub struct Reservations {
     tickets: BTreeMap<Arrival, Ticket>,
     queues: FxHashMap<Tag, Queue>,
-    /// The granted reservations, by the time when they end.
+    /// The held reservations, by the time when they end.
     ends: BTreeSet<(u64, Arrival)>,
     claims: Claims,
     /// The last number that a transaction got.
@@ -245,14 +245,14 @@ impl Reservations {
     }
 
     /// The ticket of a transaction, if it has its reservation.
-    fn granted(&self, arrival: Option<Arrival>) -> Option<&Ticket> {
-        self.tickets.get(&arrival?).filter(|ticket| matches!(ticket.state, State::Granted { .. }))
+    fn held(&self, arrival: Option<Arrival>) -> Option<&Ticket> {
+        self.tickets.get(&arrival?).filter(|ticket| matches!(ticket.state, State::Held { .. }))
     }
 
     /// Whether another transaction has reserved or claimed this object, or waits for it, and clashes with
     /// this access. False if the transaction with the number `arrival` holds the object so.
     fn is_contended(&self, object: Tag, access: Access, arrival: Option<Arrival>) -> bool {
-        let held = self.granted(arrival).and_then(|ticket| ticket.request.objects.get(object));
+        let held = self.held(arrival).and_then(|ticket| ticket.request.objects.get(object));
         if held.is_some_and(|held| held.covers(access)) {
             return false;
         }
@@ -297,27 +297,27 @@ impl Reservations {
         if let Some(Ticket { request: held, .. }) = &earlier {
             request.objects.add_within(self.claims.objects_max(), held.objects.iter());
         }
-        let stays = |turn: &mut Tag| !request.needs_turn && self.claims.serves(*turn, &request);
-        let mut left_turn = earlier.as_ref().and_then(|ticket| ticket.turn);
-        let turn = left_turn.take_if(stays);
+        let stays = |grant: &mut Tag| !request.needs_grant && self.claims.serves(*grant, &request);
+        let mut left_grant = earlier.as_ref().and_then(|ticket| ticket.grant);
+        let grant = left_grant.take_if(stays);
 
         assert_rule!(!self.tickets.contains_key(&arrival), "Q2: who waits has nothing reserved");
         if self.tickets.len() < TICKETS_MAX {
             self.tickets
-                .insert(arrival, Ticket { request, state: State::Queued, turn, waker: None });
+                .insert(arrival, Ticket { request, state: State::Queued, grant, waker: None });
             self.enqueue(arrival, now_ns);
         }
         let left = earlier.map(|ticket| ticket.request.objects).unwrap_or_default();
-        self.leave(left_turn, &left, now_ns);
-        self.grant_if_free(arrival, now_ns);
+        self.leave(left_grant, &left, now_ns);
+        self.give_if_free(arrival, now_ns);
     }
 
-    /// Lets a granted reservation serve a further request, if its additional objects are free. Returns
+    /// Lets a held reservation serve a further request, if its additional objects are free. Returns
     /// whether it does.
     fn extend(&mut self, arrival: Arrival, request: &Request) -> bool {
-        let Some(ticket) = self.granted(Some(arrival)) else { return false };
-        let may_go_on = match ticket.turn {
-            Some(turn) => self.claims.serves(turn, request),
+        let Some(ticket) = self.held(Some(arrival)) else { return false };
+        let may_go_on = match ticket.grant {
+            Some(grant) => self.claims.serves(grant, request),
             None => !self.claims.hold_up(request),
         };
         let held = &ticket.request.objects;
@@ -326,7 +326,7 @@ impl Reservations {
             (object, held.map_or(access, |held| held.with(access)), held)
         }));
         let added = missing.iter().filter(|(.., held)| held.is_none()).count();
-        if request.needs_turn
+        if request.needs_grant
             || !may_go_on
             || held.len() + added > self.claims.objects_max()
             || missing.iter().any(|(object, access, held)| {
@@ -354,12 +354,12 @@ impl Reservations {
         let Some(ticket) = self.tickets.get_mut(&arrival) else { return };
         let request = &mut ticket.request;
         let is_behind =
-            ticket.turn.is_none() && (request.needs_turn || self.claims.hold_up(request));
+            ticket.grant.is_none() && (request.needs_grant || self.claims.hold_up(request));
         if is_behind && !self.claims.claim_for(request, now_ns) {
-            request.needs_turn = false;
+            request.needs_grant = false;
         }
 
-        let is_behind = is_behind && (request.needs_turn || self.claims.hold_up(request));
+        let is_behind = is_behind && (request.needs_grant || self.claims.hold_up(request));
         ticket.state = if is_behind { State::BehindClaim } else { State::Queued };
         for (object, access) in request.objects.iter() {
             let Queue { queued, behind_claim, .. } = self.queues.entry(object).or_default();
@@ -373,7 +373,7 @@ impl Reservations {
     /// Ends a reservation, or the wait for one. The next transactions get their reservations.
     fn give_up(&mut self, arrival: Arrival, now_ns: u64) {
         let Some(ticket) = self.remove(arrival) else { return };
-        if matches!(ticket.state, State::Granted { .. }) {
+        if matches!(ticket.state, State::Held { .. }) {
             for (object, access) in ticket.request.objects.iter() {
                 if let Some(queue) = self.queues.get_mut(&object).filter(|_| access != Access::Read)
                 {
@@ -385,14 +385,14 @@ impl Reservations {
         let is_tidy = !self.tickets.is_empty() || self.queues.is_empty();
         assert_rule!(is_tidy, "Q1: an object without conflicts has no queue");
         if !broken!(ReservationNotHandedOn) {
-            self.leave(ticket.turn, &ticket.request.objects, now_ns);
+            self.leave(ticket.grant, &ticket.request.objects, now_ns);
         }
     }
 
-    /// Takes a transaction out of the queues. It stays a member of its turn.
+    /// Takes a transaction out of the queues. It stays a participant of its grant.
     fn remove(&mut self, arrival: Arrival) -> Option<Ticket> {
         let ticket = self.tickets.remove(&arrival)?;
-        if let State::Granted { until_ns } = ticket.state {
+        if let State::Held { until_ns } = ticket.state {
             let had_end = self.ends.remove(&(until_ns, arrival));
             assert_rule!(had_end, "Q3: each reservation has an end");
         }
@@ -400,7 +400,7 @@ impl Reservations {
         for (object, access) in ticket.request.objects.iter() {
             let Some(queue) = self.queues.get_mut(&object) else { continue };
             match ticket.state {
-                State::Granted { .. } => queue.holders[access as usize] -= 1,
+                State::Held { .. } => queue.holders[access as usize] -= 1,
                 State::Queued => drop(queue.queued[access as usize].remove(&arrival)),
                 State::BehindClaim => drop(queue.behind_claim[access as usize].remove(&arrival)),
             }
@@ -411,31 +411,31 @@ impl Reservations {
         Some(ticket)
     }
 
-    /// Goes on after a transaction has left its objects, and perhaps a turn.
-    fn leave(&mut self, turn: Option<Tag>, objects: &Objects, now_ns: u64) {
-        if let Some(turn) = turn {
-            self.claims.leave(turn);
+    /// Goes on after a transaction has left its objects, and perhaps a grant.
+    fn leave(&mut self, grant: Option<Tag>, objects: &Objects, now_ns: u64) {
+        if let Some(grant) = grant {
+            self.claims.leave(grant);
         }
         self.follow_claims(now_ns);
-        self.grant_next(objects.iter(), now_ns);
+        self.give_next(objects.iter(), now_ns);
     }
 
-    /// Begins the turns that are next, and lets those that wait for an object follow the changes of its
+    /// Begins the grants that are next, and lets those that wait for an object follow the changes of its
     /// claims.
     fn follow_claims(&mut self, now_ns: u64) {
-        let mut to_grant = BTreeSet::new();
+        let mut to_give = BTreeSet::new();
         while let Some(changed) = self.claims.take_changed() {
-            for (turn, objects) in self.claims.begin_next(&changed, now_ns) {
-                self.begin_turn(turn, &objects);
+            for (grant, objects) in self.claims.begin_next(&changed, now_ns) {
+                self.begin_grant(grant, &objects);
             }
             for arrival in self.waiting_for(changed.into_iter()) {
                 let before = self.tickets.get(&arrival).map(|ticket| ticket.state);
                 self.enqueue(arrival, now_ns);
                 let moved = self.tickets.get(&arrival).filter(|it| Some(it.state) != before);
-                to_grant.extend(moved.iter().flat_map(|it| it.request.objects.tags()));
+                to_give.extend(moved.iter().flat_map(|it| it.request.objects.tags()));
             }
         }
-        self.grant_next(to_grant.into_iter().map(|object| (object, Access::Change)), now_ns);
+        self.give_next(to_give.into_iter().map(|object| (object, Access::Change)), now_ns);
     }
 
     /// The transactions that wait for any of these objects.
@@ -445,43 +445,42 @@ impl Reservations {
         waiting
     }
 
-    /// Finds the members of a turn of this engine (Q5).
-    fn begin_turn(&mut self, turn: Tag, objects: &Objects) {
-        let mut members = 0;
+    /// Finds the participants of a grant of this engine (Q5).
+    fn begin_grant(&mut self, grant: Tag, objects: &Objects) {
+        let mut participants = 0;
         for arrival in self.waiting_for(objects.tags()) {
             if let Some(ticket) = self.tickets.get_mut(&arrival)
-                && ticket.turn.is_none()
-                && (ticket.request.needs_turn || ticket.request.objects.clash_with(objects))
-                && self.claims.serves(turn, &ticket.request)
+                && ticket.grant.is_none()
+                && (ticket.request.needs_grant || ticket.request.objects.clash_with(objects))
+                && self.claims.serves(grant, &ticket.request)
             {
-                (ticket.turn, ticket.request.needs_turn) = (Some(turn), false);
-                members += 1;
+                (ticket.grant, ticket.request.needs_grant) = (Some(grant), false);
+                participants += 1;
             }
         }
-        self.claims.set_members(turn, members);
+        self.claims.set_participants(grant, participants);
     }
 
-    /// Grants what can be granted now that somebody has left these objects.
-    fn grant_next(&mut self, left: impl Iterator<Item = (Tag, Access)>, now_ns: u64) {
+    /// Gives out what is free now that somebody has left these objects.
+    fn give_next(&mut self, left: impl Iterator<Item = (Tag, Access)>, now_ns: u64) {
         let mut next = BTreeSet::new();
         for (object, access) in left {
             next.extend(self.queues.get(&object).into_iter().flat_map(|it| it.next_after(access)));
         }
-        next.into_iter().for_each(|arrival| self.grant_if_free(arrival, now_ns));
+        next.into_iter().for_each(|arrival| self.give_if_free(arrival, now_ns));
     }
 
     /// Whether somebody waits for an object that this transaction has reserved.
     fn is_awaited(&self, arrival: Option<Arrival>) -> bool {
-        let mut objects =
-            self.granted(arrival).into_iter().flat_map(|it| it.request.objects.iter());
+        let mut objects = self.held(arrival).into_iter().flat_map(|it| it.request.objects.iter());
         objects.any(|(object, access)| {
             self.queues.get(&object).is_some_and(|queue| queue.first_rival(access).is_some())
         })
     }
 
-    /// Grants a reservation if it is next on all of its objects, and no holder is in its way. Wakes its
+    /// Gives out a reservation if it is next on all of its objects, and no holder is in its way. Wakes its
     /// transaction.
-    fn grant_if_free(&mut self, arrival: Arrival, now_ns: u64) {
+    fn give_if_free(&mut self, arrival: Arrival, now_ns: u64) {
         let ticket = self.tickets.get_mut(&arrival);
         let Some(ticket) = ticket.filter(|ticket| ticket.state == State::Queued) else { return };
         let is_free = |(object, access)| {
@@ -503,7 +502,7 @@ impl Reservations {
         }
 
         let until_ns = now_ns.saturating_add(ticket.request.duration_ns);
-        ticket.state = State::Granted { until_ns };
+        ticket.state = State::Held { until_ns };
         self.ends.insert((until_ns, arrival));
         if let Some(waker) = ticket.waker.take() {
             waker.wake();
@@ -522,7 +521,7 @@ impl Reservations {
         self.follow_claims(now_ns);
     }
 
-    /// Polls the wait of a transaction. If it is pending, `waker` is woken when the reservation is granted.
+    /// Polls the wait of a transaction. If it is pending, `waker` is woken when the reservation is held.
     fn poll(&mut self, arrival: Arrival, now_ns: u64, waker: &Waker) -> Poll<()> {
         self.expire(now_ns);
         match self.tickets.get_mut(&arrival) {

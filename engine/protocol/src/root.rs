@@ -38,7 +38,7 @@ pub struct Request<V> {
     pub provenance: Provenance,
     /// What the root takes over from the one that starts it.
     pub lineage: Lineage,
-    /// The lines of the root and of its ancestors. A root may have its turn if its line had room at
+    /// The lines of the root and of its ancestors. A root may be admitted if its line had room at
     /// [`Start::cursor`] (L3 in [`crate::queue`]).
     pub queuing: Option<Box<Queuing>>,
 }

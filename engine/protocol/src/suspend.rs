@@ -88,8 +88,8 @@ pub enum Reason {
     Asked,
     /// The root is cancelled, without running its function.
     Cancelled,
-    /// The root gets its turn in its line (L2 in [`crate::queue`]).
-    Turn(Option<Paced>),
+    /// The root is admitted to its line (L2 in [`crate::queue`]).
+    Admission(Option<Paced>),
     /// A person has resumed the root, which forgets its failures.
     Resumed {
         /// Whether the root runs the version that is deployed now, or the one that it began with. `None`:
@@ -307,11 +307,11 @@ pub(crate) async fn wake_deleting<O: Ops>(
             image.carried.cancellation = image.carried.cancellation.max(Cancellation::Asked);
         }
         Reason::Cancelled => tags.push(tag::cancel(image.init.root)),
-        Reason::Turn(paced) => {
+        Reason::Admission(paced) => {
             if let Some(ticket) = image.init.queuing.as_mut().and_then(|it| it.ticket.as_mut()) {
-                ticket.has_turn = true;
+                ticket.is_admitted = true;
             }
-            if !broken!(TurnIgnoresRelease) {
+            if !broken!(AdmissionIgnoresRelease) {
                 conditions.push(Condition::NothingAfter { tag: tag::registry(), after: seen_at });
             }
             conditions.extend(paced.into_iter().flat_map(|paced| paced.conditions(seen_at)));

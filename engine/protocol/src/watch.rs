@@ -1,14 +1,14 @@
 //! Watched tables, on whose objects functions can wait. A *promise* is such an object that is written once.
 //!
-//! - V1. A write to a watched table writes the object's *mark* in the same record. With a second record, a
-//!   crash in between would leave the watchers asleep. So such tables are transactional, and a plain write is
-//!   a commit.
-//! - V2. An engine wakes each watcher that was suspended before the mark. Only then does it delete the mark,
-//!   on the condition that the mark was not written again.
+//! - V1. A write to a watched table writes the object's *wake marker* in the same record. With a second
+//!   record, a crash in between would leave the watchers asleep. So such tables are transactional, and a
+//!   plain write is a commit.
+//! - V2. An engine wakes each watcher that was suspended before the marker. Only then does it delete the
+//!   marker, on the condition that the marker was not written again.
 //! - V3. A watcher whose function has no room is not woken, but becomes *ready*: one record replaces the key
 //!   by which it watches with a key in a queue of its function, on the condition that it still sleeps. That
-//!   key is a mark for this root alone. So no function's backlog keeps a mark from being deleted.
-//! - V4. Marks without watchers are deleted many at a time, on the condition of V2.
+//!   key is a marker for this root alone. So no function's backlog keeps a marker from being deleted.
+//! - V4. Markers without watchers are deleted many at a time, on the condition of V2.
 
 use halfmoon_wire::wait::Ready;
 use halfmoon_wire::{SeqNum, ValueId, wait};
@@ -45,31 +45,31 @@ pub async fn resolve<O: Ops>(
     }
 
     let stored = store(ops, ops.inline_max_bytes(), promise, ValueId(ops.nonce()), value).await?;
-    let writes = with_mark(promise.clone(), Some(stored));
+    let writes = with_marker(promise.clone(), Some(stored));
     let unchanged = (!broken!(ResolveUnconditional)).then_some(promise);
     Ok(change(ops, writes, unchanged, at).await?.map_or(Resolved::Again, Resolved::At))
 }
 
-/// The position at which a mark was last written, if it exists at the position `at`.
+/// The position at which a marker was last written, if it exists at the position `at`.
 pub async fn marked_at<O: Ops>(
     ops: &O,
-    mark: &Object,
+    marker: &Object,
     at: SeqNum,
 ) -> ProtocolResult<Option<SeqNum>, O> {
-    let written = halfmoon_read::last_written(ops, mark, at).await?;
+    let written = halfmoon_read::last_written(ops, marker, at).await?;
     Ok(written.and_then(|written| written.value.map(|_| written.seq)))
 }
 
-/// Deletes a mark, unless it was written after the position `at` (V2).
-pub async fn unmark<O: Ops>(ops: &O, mark: &Object, at: SeqNum) -> ProtocolResult<(), O> {
-    let unchanged = (!broken!(UnmarkUnconditional)).then_some(mark);
-    change(ops, vec![(mark.clone(), None)], unchanged, at).await.map(drop)
+/// Deletes a marker, unless it was written after the position `at` (V2).
+pub async fn unmark<O: Ops>(ops: &O, marker: &Object, at: SeqNum) -> ProtocolResult<(), O> {
+    let unchanged = (!broken!(UnmarkUnconditional)).then_some(marker);
+    change(ops, vec![(marker.clone(), None)], unchanged, at).await.map(drop)
 }
 
-/// Deletes marks that nobody has watched at the position `at` or later, unless one was written since (V4).
-pub async fn unmark_all<O: Ops>(ops: &O, marks: &[Object], at: SeqNum) -> ProtocolResult<(), O> {
-    let conditions = marks.iter().map(|mark| change::unchanged(mark, at)).collect();
-    let writes = marks.iter().map(|mark| (mark.clone(), None)).collect();
+/// Deletes markers that nobody has watched at the position `at` or later, unless one was written since (V4).
+pub async fn unmark_all<O: Ops>(ops: &O, markers: &[Object], at: SeqNum) -> ProtocolResult<(), O> {
+    let conditions = markers.iter().map(|marker| change::unchanged(marker, at)).collect();
+    let writes = markers.iter().map(|marker| (marker.clone(), None)).collect();
     change::append(ops, Body::Change { writes }, conditions, at).await.map(drop)
 }
 
@@ -90,9 +90,9 @@ pub async fn make_ready<O: Ops>(
     change(ops, writes, Some(&wait::image(due.root)), asleep.seen_at).await.map(drop)
 }
 
-pub(crate) fn with_mark(object: Object, value: Option<Stored>) -> Writes {
-    let mark = (wait::mark(&object), Some(Stored::Inline(Vec::new())));
-    vec![(object, value), mark]
+pub(crate) fn with_marker(object: Object, value: Option<Stored>) -> Writes {
+    let marker = (wait::marker(&object), Some(Stored::Inline(Vec::new())));
+    vec![(object, value), marker]
 }
 
 /// Appends writes that belong to no instance, unless `unchanged` was written after the position `at`. Returns

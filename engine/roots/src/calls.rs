@@ -115,7 +115,7 @@ pub(crate) struct Calls {
 struct Pause {
     /// The roots that it has inherited.
     inherited: Vec<InstanceId>,
-    /// The position from which on the members of lines are known to be new.
+    /// The position from which on the entrants of lines are known to be new.
     new_from: Option<SeqNum>,
 }
 
@@ -167,7 +167,7 @@ impl Calls {
     }
 
     /// Pauses this engine: it wakes no root, follows no schedule, and leaves inherited roots alone. Call this
-    /// before the first turn. Requests of clients are carried out as always, and get their turns in queues.
+    /// before the first turn. Requests of clients are carried out as always, and are admitted to queues.
     pub(crate) fn pause(&self) {
         self.paused.borrow_mut().get_or_insert_default();
     }
@@ -187,16 +187,16 @@ impl Calls {
 
     /// The time of the sequencer's clock, if this engine may wake roots and start scheduled ones now.
     pub(crate) fn time_to_wake_ns(&self) -> Option<u64> {
-        self.time_for_turns_ns().filter(|_| !self.is_paused())
+        self.time_for_admissions_ns().filter(|_| !self.is_paused())
     }
 
-    /// The time of the sequencer's clock, if this engine may give turns in queues now.
-    pub(crate) fn time_for_turns_ns(&self) -> Option<u64> {
+    /// The time of the sequencer's clock, if this engine may admit roots to queues now.
+    pub(crate) fn time_for_admissions_ns(&self) -> Option<u64> {
         let takes_work = !self.base.is_draining() && !self.health.stands_aside();
         self.base.log.sequencer_time_ns().filter(|_| takes_work)
     }
 
-    /// Whether a pause keeps the root that has entered its line at this position from getting its turn.
+    /// Whether a pause keeps the root that has entered its line at this position from being admitted.
     pub(crate) fn holds_back(&self, entered: SeqNum) -> bool {
         let is_old = |pause: &Pause| pause.new_from.is_none_or(|from| entered < from);
         self.paused.borrow().as_ref().is_some_and(is_old)

@@ -1,13 +1,13 @@
 //! Checks queues, record by record.
 //!
-//! - A root gets its turn only when fewer than `at_once` roots that have entered before it are left.
+//! - A root is admitted only when fewer than `at_once` roots that have entered before it are left.
 //! - No delayed start enters its line while an earlier one is known to sleep.
 //! - No release splits the roots of one key over two lines.
-//! - A root returns a result only after its turn.
+//! - A root returns a result only after its admission.
 //! - The roots of a line with one holder count without a transaction, and no count is lost.
 //! - The starts under a rate are far enough apart, and none is early.
 //!
-//! The run does not end before the wait table is empty. So a lost turn shows as a run without an end.
+//! The run does not end before the wait table is empty. So a lost admission shows as a run without an end.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +31,8 @@ pub(crate) const PERIOD_MS: u64 = 20;
 pub(crate) const CLERK: &str = "clerk";
 
 // The rules, in the words in which a violation is reported.
-const IN_ORDER: &str = "roots get their turn in the order of their entry, and within the limit";
-const AFTER_TURN: &str = "a function in a queue runs only after its turn";
+const IN_ORDER: &str = "roots are admitted in the order of their entry, and within the limit";
+const AFTER_ADMISSION: &str = "a function in a queue runs only after its admission";
 const BY_TIME: &str = "delayed starts enter their line in the order of their times";
 const ONE_LINE: &str = "the roots of a key are in one line, also during a release";
 const ALONE: &str = "the holders of a line see each other's writes";
@@ -41,14 +41,14 @@ const RATE_KEPT: &str = "a queue keeps to its rate";
 /// What the log says about queues.
 #[derive(Default)]
 pub(crate) struct QueueLedger {
-    lines: BTreeMap<Line, Members>,
+    lines: BTreeMap<Line, Entrants>,
     /// The delayed starts that have not been woken: the time of each, and the position of its Suspend.
     delayed: BTreeMap<InstanceId, (u64, SeqNum)>,
 }
 
 #[derive(Default)]
-struct Members {
-    /// The roots in the order of their entry, each with whether it has had its turn.
+struct Entrants {
+    /// The roots in the order of their entry, each with whether it has been admitted.
     roots: Vec<(InstanceId, bool)>,
     /// Whether the roots count.
     is_counted: bool,
@@ -66,13 +66,13 @@ impl QueueLedger {
     /// Judges the next record of the log.
     pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
         let mut paced = None;
-        for (line, members) in &mut self.lines {
+        for (line, entrants) in &mut self.lines {
             match entry.written_value(&line.pace()) {
                 Some(Some(Stored::Inline(pace))) => {
-                    paced = Some(members.start(decode(pace)[0].cast_unsigned())?);
+                    paced = Some(entrants.start(decode(pace)[0].cast_unsigned())?);
                 }
                 // The time has passed, and stays so if the next sequencer's clock is behind.
-                Some(None) if members.next_ns <= record.time_ns() => members.next_ns = 0,
+                Some(None) if entrants.next_ns <= record.time_ns() => entrants.next_ns = 0,
                 Some(_) | None => {}
             }
         }
@@ -87,9 +87,9 @@ impl QueueLedger {
         }
         for init in entry.inits() {
             self.note_if_delayed(init, record)?;
-            let is_turn = self.note_init(init)?;
+            let is_admission = self.note_init(init)?;
             let is_on_time = paced.is_some_and(|at_ns| at_ns <= record.time_ns());
-            if is_turn && init.function.name() == PACED && !is_on_time {
+            if is_admission && init.function.name() == PACED && !is_on_time {
                 let (root, now_ns) = (init.root, record.time_ns());
                 return Err((RATE_KEPT, format!("{root} starts at {now_ns}, for {paced:?}")));
             }
@@ -122,33 +122,33 @@ impl QueueLedger {
         Ok(())
     }
 
-    /// Notes an Init, which may repeat an earlier one. Returns whether it gives a root its turn.
+    /// Notes an Init, which may repeat an earlier one. Returns whether it gives a root its admission.
     fn note_init(&mut self, init: &Init) -> Result<bool, Finding> {
         let Some(ticket) = init.ticket() else { return Ok(false) };
-        let is_other_line = |(line, members): (&Line, &Members)| {
-            line.queue == ticket.line.queue && *line != ticket.line && !members.roots.is_empty()
+        let is_other_line = |(line, entrants): (&Line, &Entrants)| {
+            line.queue == ticket.line.queue && *line != ticket.line && !entrants.roots.is_empty()
         };
         if init.function.name() == CLERK && self.lines.iter().any(is_other_line) {
             return Err((ONE_LINE, format!("{} enters beside another line", init.root)));
         }
 
-        let Members { roots, is_counted, .. } = self.lines.entry(ticket.line).or_default();
+        let Entrants { roots, is_counted, .. } = self.lines.entry(ticket.line).or_default();
         *is_counted = [SINGLE, QUICK].contains(&init.function.name());
         let before = roots.iter().position(|(root, _)| *root == init.root).unwrap_or_else(|| {
             roots.push((init.root, false));
             roots.len() - 1
         });
 
-        let had_turn = std::mem::replace(&mut roots[before].1, ticket.has_turn);
+        let was_admitted = std::mem::replace(&mut roots[before].1, ticket.is_admitted);
         let at_once = if *is_counted { 1 } else { 2 };
-        if ticket.has_turn && before >= at_once || had_turn && !ticket.has_turn {
+        if ticket.is_admitted && before >= at_once || was_admitted && !ticket.is_admitted {
             return Err((IN_ORDER, format!("{} has {ticket:?} among {roots:?}", init.root)));
         }
-        Ok(ticket.has_turn && !had_turn)
+        Ok(ticket.is_admitted && !was_admitted)
     }
 }
 
-impl Members {
+impl Entrants {
     /// Notes that the time `at_ns` is taken for a start, and returns it.
     fn start(&mut self, at_ns: u64) -> Result<u64, Finding> {
         let next_ns = std::mem::replace(&mut self.next_ns, at_ns + interval_ns(1, PERIOD_MS));
@@ -161,14 +161,14 @@ impl Members {
     /// Notes the end of a root, which may be in another line.
     fn leave(&mut self, root: InstanceId, status: Status, result: &Stored) -> Result<(), Finding> {
         let Some(at) = self.roots.iter().position(|(id, _)| *id == root) else { return Ok(()) };
-        let (_, had_turn) = self.roots.remove(at);
+        let (_, was_admitted) = self.roots.remove(at);
         let (Status::Returned, Stored::Inline(reply)) = (status, result) else {
-            self.cancelled += i64::from(had_turn);
+            self.cancelled += i64::from(was_admitted);
             return Ok(());
         };
 
-        if !had_turn {
-            return Err((AFTER_TURN, format!("{root} returns a result")));
+        if !was_admitted {
+            return Err((AFTER_ADMISSION, format!("{root} returns a result")));
         }
         if self.is_counted {
             let (count, last) = (decode(reply)[0], self.count);

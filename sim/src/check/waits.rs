@@ -137,10 +137,10 @@ impl WaitLedger {
         self.roots.get(&root).is_some_and(|root| root.has_late_choice)
     }
 
-    /// Whether the promise of a root has a mark: it is resolved, and no engine has told the root yet.
-    pub(crate) fn has_mark(&self, root: InstanceId) -> bool {
+    /// Whether the promise of a root has a marker: it is resolved, and no engine has told the root yet.
+    pub(crate) fn has_marker(&self, root: InstanceId) -> bool {
         let (table, key) = (format!("default/{PROMISES}"), root.0.to_le_bytes().to_vec());
-        self.keys.contains(&*wait::mark(&Object { table: table.into(), key: key.into() }).key)
+        self.keys.contains(&*wait::marker(&Object { table: table.into(), key: key.into() }).key)
     }
 
     /// The roots that are listed as failed.

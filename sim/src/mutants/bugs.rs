@@ -186,7 +186,7 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     // During a switch, a write from outside goes to the old place only.
     "OutsideIgnoresSwitch",
     // A write from outside does not wait for the transactions that have reserved its objects.
-    "OutsideSkipsTurn",
+    "OutsideSkipsGrant",
     // A parent ends without deleting the objects of its children.
     "ChildrenNotForgotten",
     // A schedule starts a run while its last one is suspended.
@@ -206,7 +206,7 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     // The guard of an adoption does not pass on to the roots that a call or a schedule starts.
     "GuardNotInherited",
     // A root whose function has no room keeps the mark that should wake it.
-    "MarkWaitsForRoom",
+    "MarkerWaitsForRoom",
     // An engine deletes the key of a ready root without waking it.
     "ReadyNotWoken",
     // A suspended root does not keep the secrets that it has read.

@@ -8,20 +8,21 @@
 //!
 //!   Two kinds of roots may need the binary even after the safe point has passed that deployment: a root that
 //!   goes on from a checkpoint, and a detached root. (The function that starts a detached root chooses its
-//!   deployment.) When a node folds a record of such a root, it leaves a *note* in the state store. The note
-//!   says what the root may run.
-//! - B3. A note counts until the safe point has passed it. By then its root has ended, or has left a later
-//!   note.
+//!   deployment.) When a node folds a record of such a root, it leaves a *reminder* in the state store. The
+//!   reminder says what the root may run.
+//! - B3. A reminder counts until the safe point has passed it. By then its root has ended, or has left a
+//!   later reminder.
 //! - B4. A binary is stored first, and the record that deploys it is appended later. In between, nothing
 //!   names the binary. Stored values have the same problem, so both are deleted in the same way (F4 in
 //!   `lib.rs`). A binary stays at least until the safe point has passed the position at which it was stored.
 //!   The deployment's record has this position as its horizon, and the log refuses a record whose horizon is
 //!   below the safe point. So a binary that may be gone is never deployed.
-//! - B5. A suspended root leaves no later notes. Instead, it has a key in the wait table for each deployment
-//!   that it may run. The record that wakes the root deletes these keys, and leaves notes again.
-//! - B6. The record with such keys or notes may come long after the deployment. A binary's note waits only
-//!   for the records that the log had when the note was written. So a note from before that deployment, such
-//!   as one of the sweep, deletes nothing.
+//! - B5. A suspended root leaves no later reminders. Instead, it has a key in the wait table for each
+//!   deployment that it may run. The record that wakes the root deletes these keys, and leaves reminders
+//!   again.
+//! - B6. The record with such keys or reminders may come long after the deployment. A binary's reminder waits
+//!   only for the records that the log had when the reminder was written. So a reminder from before that
+//!   deployment, such as one of the sweep, deletes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,7 @@ use halfmoon_wire::registry::{self, Deployment, Part};
 use halfmoon_wire::{InstanceId, ObjectKey, SeqNum, broken, wait};
 
 use crate::StoreContents;
-use crate::delete::NOTES_MAX;
+use crate::delete::REMINDERS_MAX;
 use crate::key::{self, Key, Kind};
 use crate::value::{Base, BaseValue};
 
@@ -47,7 +48,7 @@ pub(crate) enum Need {
 pub(crate) struct Binaries {
     /// When each binary was in use. `None` if the deployments do not parse: then every binary may be in use.
     usage: Option<BTreeMap<[u8; 32], Usage>>,
-    /// What roots may still run, according to their notes (B2).
+    /// What roots may still run, according to their reminders (B2).
     needs: BTreeSet<Need>,
 }
 
@@ -60,8 +61,8 @@ struct Usage {
     until: Option<SeqNum>,
 }
 
-/// What happens to a stored value or a binary whose note is due. It got the note because it seemed to be
-/// unused.
+/// What happens to a stored value or a binary whose reminder is due. It got the reminder because it seemed to
+/// be unused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     /// The value is kept, because something names it now.
@@ -90,18 +91,18 @@ impl Need {
         needs
     }
 
-    /// Returns the key of the note for this need. `seq` is the position of the root's record.
-    pub(crate) fn note(self, seq: SeqNum) -> Key {
+    /// Returns the key of the reminder for this need. `seq` is the position of the root's record.
+    pub(crate) fn reminder(self, seq: SeqNum) -> Key {
         match self {
-            Self::Binary(hash) => key::note(Kind::NeedNote, seq.0, &hash),
+            Self::Binary(hash) => key::reminder(Kind::NeedReminder, seq.0, &hash),
             Self::DeployedAt(deployed) => {
-                key::note(Kind::NeedNote, seq.0, &deployed.0.to_be_bytes())
+                key::reminder(Kind::NeedReminder, seq.0, &deployed.0.to_be_bytes())
             }
         }
     }
 
-    fn parse(note: &[u8]) -> Option<Self> {
-        let (_, about) = key::parse_note(note)?;
+    fn parse(reminder: &[u8]) -> Option<Self> {
+        let (_, about) = key::parse_reminder(reminder)?;
         if let Ok(deployed) = about.try_into() {
             return Some(Self::DeployedAt(SeqNum(u64::from_be_bytes(deployed))));
         }
@@ -110,15 +111,17 @@ impl Need {
 }
 
 impl Binaries {
-    /// Reads the deployments, and the notes of what roots need. Notes of positions before `passed` are
-    /// skipped, because the safe point has passed them (B3).
+    /// Reads the deployments, and the reminders of what roots need. Reminders of positions before `passed`
+    /// are skipped, because the safe point has passed them (B3).
     pub(crate) fn read<S: StoreContents>(store: &S, passed: u64) -> Result<Self, S::Error> {
         let mut needs = BTreeSet::new();
-        let mut from = key::note(Kind::NeedNote, passed, &[]);
+        let mut from = key::reminder(Kind::NeedReminder, passed, &[]);
         loop {
-            let notes = store.keys(&from, &[Kind::NeedNote as u8 + 1], NOTES_MAX)?;
-            needs.extend(notes.iter().filter_map(|note| Need::parse(note)));
-            let Some(last) = notes.last().filter(|_| notes.len() == NOTES_MAX) else { break };
+            let reminders = store.keys(&from, &[Kind::NeedReminder as u8 + 1], REMINDERS_MAX)?;
+            needs.extend(reminders.iter().filter_map(|reminder| Need::parse(reminder)));
+            let Some(last) = reminders.last().filter(|_| reminders.len() == REMINDERS_MAX) else {
+                break;
+            };
             from = [&**last, &[0]].concat().into();
         }
 
@@ -129,8 +132,8 @@ impl Binaries {
         Ok(Self { usage: read_usage(store)?, needs })
     }
 
-    /// Decides whether the binary with this hash is deleted. Its note was written when the log was folded up
-    /// to `noted_at`.
+    /// Decides whether the binary with this hash is deleted. Its reminder was written when the log was folded
+    /// up to `noted_at`.
     pub(crate) fn judge(&self, hash: &[u8; 32], noted_at: SeqNum) -> Verdict {
         let Some(usage) = &self.usage else { return Verdict::Keep };
         // The binary was stored, but the record that deploys it was never appended.
@@ -139,7 +142,7 @@ impl Binaries {
             return if broken!(UsedBinaryDeleted) { Verdict::Delete } else { Verdict::Keep };
         };
 
-        if noted_at < *until && !broken!(OldNoteDeletesBinary) {
+        if noted_at < *until && !broken!(OldReminderDeletesBinary) {
             return Verdict::JudgeLater;
         }
         let is_needed = self.needs.iter().any(|need| match need {

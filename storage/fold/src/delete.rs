@@ -1,5 +1,5 @@
-//! Deletes the garbage that is due. A *note* is a key in the state store that says what may be deleted, and
-//! when. `key.rs` lists the kinds of notes.
+//! Deletes the garbage that is due. A *reminder* is a key in the state store that says what may be deleted,
+//! and when. `key.rs` lists the kinds of reminders.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,45 +10,46 @@ use halfmoon_wire::{SeqNum, ValueId, broken};
 
 use crate::binaries::{Binaries, Verdict};
 use crate::key::{self, Key, Kind};
-use crate::task::{add_note, fetch_each};
-use crate::value::{Base, BaseValue, StampedNote};
+use crate::task::{add_reminder, fetch_each};
+use crate::value::{Base, BaseValue, StampedReminder};
 use crate::{DeletedCounts, Feeds, Outcome, RangeEnds, StoreContents, TaskResult, Writes};
 
-/// The most notes of one kind that one task handles. The limit keeps tasks short, because other writes to the
-/// state store wait for them.
-pub(crate) const NOTES_MAX: usize = 1024;
+/// The most reminders of one kind that one task handles. The limit keeps tasks short, because other writes to
+/// the state store wait for them.
+pub(crate) const REMINDERS_MAX: usize = 1024;
 
 /// A task stops after it has deleted this many pieces of binaries, or a few more.
 const PIECES_MAX: usize = 1024;
 
 /// A task that deletes what is due.
 ///
-/// The key of each note has a number, `when`, which is a position, a time or a round. For each kind of note,
-/// the task has a range of these numbers. The notes in that range are due. Each range begins where that of
-/// the previous task ended, because the embedded database is slow at skipping deleted keys.
+/// The key of each reminder has a number, `when`, which is a position, a time or a round. For each kind of
+/// reminder, the task has a range of these numbers. The reminders in that range are due. Each range begins
+/// where that of the previous task ended, because the embedded database is slow at skipping deleted keys.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Delete {
-    /// The range for [`Kind::DeletionNote`]: positions that every member has folded. If an object was deleted
-    /// at such a position, the task removes its base.
+    /// The range for [`Kind::DeletionReminder`]: positions that every member has folded. If an object was
+    /// deleted at such a position, the task removes its base.
     pub deletions: Range<u64>,
-    /// The range for [`Kind::ExpiryNote`]: times, in ns since 1970. The task deletes the results that were
-    /// kept until then. The store itself drops all short results that expire before the end (F8).
+    /// The range for [`Kind::ExpiryReminder`]: times, in ns since 1970. The task deletes the results that
+    /// were kept until then. The store itself drops all short results that expire before the end (F8).
     pub expiries: Range<u64>,
-    /// The range for [`Kind::UnnamedNote`]: positions up to which the log was folded when the notes were
-    /// written. The task deletes the stored value or binary of each note, unless something names it now.
+    /// The range for [`Kind::UnnamedReminder`]: positions up to which the log was folded when the reminders
+    /// were written. The task deletes the stored value or binary of each reminder, unless something names it
+    /// now.
     pub unnamed: Range<u64>,
-    /// The range for [`Kind::NeedNote`]: positions that the safe point has passed. These notes no longer
-    /// count, so the task deletes them.
+    /// The range for [`Kind::NeedReminder`]: positions that the safe point has passed. These reminders no
+    /// longer count, so the task deletes them.
     pub needs: Range<u64>,
-    /// The range for [`Kind::TombstoneNote`]: rounds of tombstones. No older write can arrive any more, so
-    /// the task deletes the tombstones.
+    /// The range for [`Kind::TombstoneReminder`]: rounds of tombstones. No older write can arrive any more,
+    /// so the task deletes the tombstones.
     pub tombstones: Range<u64>,
     /// The stored values and binaries that were stored since the current round began. They are kept, because
     /// a record that names them may still arrive.
     pub stored_since_round: Arc<BTreeSet<ValueId>>,
     /// The log is folded up to here.
     pub folded: SeqNum,
-    /// The node's stamp. Results whose notes have it are deleted without being read (F5).
+    /// The node's stamp. Results whose reminders have it are deleted without being read (F5).
     pub stamp: u64,
 }
 
@@ -88,27 +89,27 @@ impl Delete {
         store: &S,
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
-        let notes = due_notes(store, Kind::DeletionNote, &self.deletions)?;
-        fetch_each(store, subjects(&notes), |key, (seq, note), found| {
+        let reminders = due_reminders(store, Kind::DeletionReminder, &self.deletions)?;
+        fetch_each(store, subjects(&reminders), |key, (seq, reminder), found| {
             let base = found.and_then(|stored| Base::parse(stored).ok());
             // The object may have been written again since.
             if base == Some(Base { seq: SeqNum(seq), value: BaseValue::Deleted }) {
                 writes.insert(key, None);
             }
-            writes.insert(note.clone(), None);
+            writes.insert(reminder.clone(), None);
         })?;
-        Ok(notes.len() == NOTES_MAX)
+        Ok(reminders.len() == REMINDERS_MAX)
     }
 
     /// Deletes the results that have expired, and adds their bytes to `result_bytes`. The stored values that
-    /// they name get notes, so a later task deletes them.
+    /// they name get reminders, so a later task deletes them.
     fn delete_results<S: StoreContents>(
         &self,
         store: &S,
         writes: &mut Writes,
         result_bytes: &mut u64,
     ) -> Result<bool, S::Error> {
-        let notes = due_notes(store, Kind::ExpiryNote, &self.expiries)?;
+        let reminders = due_reminders(store, Kind::ExpiryReminder, &self.expiries)?;
         let mut delete = |writes: &mut Writes, key: Key, len: u64| {
             let bytes = key.len() as u64 + len;
             if writes.insert(key, None).is_none() {
@@ -116,15 +117,16 @@ impl Delete {
             }
         };
 
-        // The notes follow each other on the disk, and were just read. Their results are scattered.
+        // The reminders follow each other on the disk, and were just read. Their results are scattered.
         let mut to_read = Vec::new();
-        let subjects =
-            subjects(&notes).map(|(key, (until_ns, note))| (note.clone(), (until_ns, key)));
-        fetch_each(store, subjects, |note, (until_ns, key), found| {
-            writes.insert(note, None);
-            let is_own =
-                |note: &StampedNote| note.stamp == self.stamp || broken!(ForeignStampTrusted);
-            match found.and_then(StampedNote::parse).filter(is_own) {
+        let subjects = subjects(&reminders)
+            .map(|(key, (until_ns, reminder))| (reminder.clone(), (until_ns, key)));
+        fetch_each(store, subjects, |reminder, (until_ns, key), found| {
+            writes.insert(reminder, None);
+            let is_own = |reminder: &StampedReminder| {
+                reminder.stamp == self.stamp || broken!(ForeignStampTrusted)
+            };
+            match found.and_then(StampedReminder::parse).filter(is_own) {
                 Some(stamped) => delete(writes, key, stamped.result_bytes.into()),
                 None => to_read.push((key, until_ns)),
             }
@@ -138,15 +140,15 @@ impl Delete {
                 return;
             };
 
-            // The result's own note may be another one, and must not outlast it (F5).
-            writes.insert(key::note(Kind::ExpiryNote, end.kept_until_ns, &key), None);
+            // The result's own reminder may be another one, and must not outlast it (F5).
+            writes.insert(key::reminder(Kind::ExpiryReminder, end.kept_until_ns, &key), None);
             delete(writes, key, stored.len() as u64);
             kept.stored_values(|value| {
                 let value = key::value_of(&value);
-                add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, &value));
+                add_reminder(writes, key::reminder(Kind::UnnamedReminder, self.folded.0, &value));
             });
         })?;
-        Ok(notes.len() == NOTES_MAX)
+        Ok(reminders.len() == REMINDERS_MAX)
     }
 
     /// Deletes the stored values and binaries that nothing names.
@@ -155,13 +157,13 @@ impl Delete {
         store: &S,
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
-        let notes = due_notes(store, Kind::UnnamedNote, &self.unnamed)?;
-        let subjects: Vec<_> = subjects(&notes).collect();
+        let reminders = due_reminders(store, Kind::UnnamedReminder, &self.unnamed)?;
+        let subjects: Vec<_> = subjects(&reminders).collect();
         let of_values =
             store.read_each(&subjects, |store, (key, _)| self.judge_value(store, key))?;
 
         let (mut binaries, mut pieces) = (None, 0);
-        for ((key, (when, note)), of_value) in subjects.iter().zip(of_values) {
+        for ((key, (when, reminder)), of_value) in subjects.iter().zip(of_values) {
             let verdict = match key::parse_binary(key) {
                 Some(hash) => self.judge_binary(store, &hash, SeqNum(*when), &mut binaries)?,
                 None => of_value,
@@ -171,16 +173,16 @@ impl Delete {
                 pieces += delete_value_or_pieces(store, key, writes)?;
             }
             if pieces >= PIECES_MAX {
-                // The binary may have more pieces. Its note stays, so the next task deletes them.
+                // The binary may have more pieces. Its reminder stays, so the next task deletes them.
                 return Ok(true);
             }
 
-            writes.insert(Key::clone(note), None);
+            writes.insert(Key::clone(reminder), None);
             if verdict == Verdict::JudgeLater {
-                add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, key));
+                add_reminder(writes, key::reminder(Kind::UnnamedReminder, self.folded.0, key));
             }
         }
-        Ok(notes.len() == NOTES_MAX)
+        Ok(reminders.len() == REMINDERS_MAX)
     }
 
     /// Decides whether a binary is deleted. `binaries` is read from the store at the first call, and reused
@@ -217,13 +219,13 @@ impl Delete {
         store: &S,
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
-        let notes = due_notes(store, Kind::TombstoneNote, &self.tombstones)?;
-        writes.extend(notes.iter().map(|note| (note.clone(), None)));
+        let reminders = due_reminders(store, Kind::TombstoneReminder, &self.tombstones)?;
+        writes.extend(reminders.iter().map(|reminder| (reminder.clone(), None)));
 
-        let tombstones: Vec<_> = notes
+        let tombstones: Vec<_> = reminders
             .iter()
-            .filter_map(|note| {
-                key::parse_note(note)?.1.split_last_chunk::<{ key::TOMBSTONE_BYTES }>()
+            .filter_map(|reminder| {
+                key::parse_reminder(reminder)?.1.split_last_chunk::<{ key::TOMBSTONE_BYTES }>()
             })
             .collect();
         // A cell may have been written again since. Its value may be large, so it is not kept.
@@ -232,23 +234,23 @@ impl Delete {
             Ok(is_unchanged.then(|| Key::from(*cell)))
         })?;
         writes.extend(cells.into_iter().flatten().map(|cell| (cell, None)));
-        Ok(notes.len() == NOTES_MAX)
+        Ok(reminders.len() == REMINDERS_MAX)
     }
 
-    /// Deletes the notes that say which binaries a root may still run, once they no longer count.
+    /// Deletes the reminders that say which binaries a root may still run, once they no longer count.
     fn delete_needs<S: StoreContents>(
         &self,
         store: &S,
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
-        let notes = due_notes(store, Kind::NeedNote, &self.needs)?;
-        writes.extend(notes.iter().map(|note| (note.clone(), None)));
-        Ok(notes.len() == NOTES_MAX)
+        let reminders = due_reminders(store, Kind::NeedReminder, &self.needs)?;
+        writes.extend(reminders.iter().map(|reminder| (reminder.clone(), None)));
+        Ok(reminders.len() == REMINDERS_MAX)
     }
 }
 
-/// Returns the first notes of a kind in a range of positions, times or rounds.
-fn due_notes<S: StoreContents>(
+/// Returns the first reminders of a kind in a range of positions, times or rounds.
+fn due_reminders<S: StoreContents>(
     store: &S,
     kind: Kind,
     range: &Range<u64>,
@@ -256,15 +258,15 @@ fn due_notes<S: StoreContents>(
     if range.is_empty() {
         return Ok(Vec::new());
     }
-    let (from, upto) = (key::note(kind, range.start, &[]), key::note(kind, range.end, &[]));
-    store.keys(&from, &upto, NOTES_MAX)
+    let (from, upto) = (key::reminder(kind, range.start, &[]), key::reminder(kind, range.end, &[]));
+    store.keys(&from, &upto, REMINDERS_MAX)
 }
 
-/// The key that each note is about, with the note's `when` and the note itself.
-fn subjects(notes: &[Key]) -> impl Iterator<Item = (Key, (u64, &Key))> {
-    notes.iter().filter_map(|note| {
-        let (when, about) = key::parse_note(note)?;
-        Some((Key::from(about), (when, note)))
+/// The key that each reminder is about, with the reminder's `when` and the reminder itself.
+fn subjects(reminders: &[Key]) -> impl Iterator<Item = (Key, (u64, &Key))> {
+    reminders.iter().filter_map(|reminder| {
+        let (when, about) = key::parse_reminder(reminder)?;
+        Some((Key::from(about), (when, reminder)))
     })
 }
 

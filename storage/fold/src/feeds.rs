@@ -8,7 +8,7 @@ use bytes::Bytes;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::{ObjectKey, RecordRef, Records, SeqNum, broken, feed, tag};
 
-use crate::delete::NOTES_MAX;
+use crate::delete::REMINDERS_MAX;
 use crate::key::{self, Key};
 use crate::{Base, BaseValue, StoreContents, Writes};
 
@@ -26,16 +26,16 @@ impl Feeds {
         let (mut from, end) = table_range(feed::TABLE);
         let mut feeds = Self::default();
         loop {
-            let keys = store.keys(&from, &end, NOTES_MAX)?;
+            let keys = store.keys(&from, &end, REMINDERS_MAX)?;
             for key in &keys {
                 if let Some(stored) = store.get(key)?
                     && let Some((object, _)) = key::parse_object(key)
                     && let Ok(base) = Base::parse(stored.as_ref())
                 {
-                    feeds.note(object.key, base);
+                    feeds.reminder(object.key, base);
                 }
             }
-            let Some(last) = keys.get(NOTES_MAX - 1) else { return Ok(feeds) };
+            let Some(last) = keys.get(REMINDERS_MAX - 1) else { return Ok(feeds) };
             from = [last, &[0][..]].concat();
         }
     }
@@ -49,14 +49,14 @@ impl Feeds {
                 && let Ok(entry) = Entry::decode(record.payload())
             {
                 for (object, value) in entry.writes().filter(|(it, _)| *it.table == *feed::TABLE) {
-                    self.note(&object.key, Base::of(record.seq(), value));
+                    self.reminder(&object.key, Base::of(record.seq(), value));
                 }
             }
         }
         self
     }
 
-    fn note(&mut self, table: &[u8], Base { seq, value }: Base<'_>) {
+    fn reminder(&mut self, table: &[u8], Base { seq, value }: Base<'_>) {
         let Ok(table) = str::from_utf8(table) else { return };
         let after = match value {
             BaseValue::Inline(value) => Some(feed::begins_after(seq, value)),
@@ -103,7 +103,7 @@ impl Feeds {
         store: &S,
         writes: &mut Writes,
     ) -> Result<bool, S::Error> {
-        let ((mut from, end), mut left) = (table_range(feed::CHANGES), NOTES_MAX);
+        let ((mut from, end), mut left) = (table_range(feed::CHANGES), REMINDERS_MAX);
         while left > 0 {
             let Some(first) = store.keys(&from, &end, 1)?.pop() else { return Ok(false) };
             let piece = key::parse_object(&first).and_then(|(it, _)| feed::parse_piece_key(it.key));

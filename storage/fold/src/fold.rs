@@ -13,8 +13,8 @@ use halfmoon_wire::{
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
 use crate::last_writes::LastWrites;
-use crate::task::{add_note, fetch_each};
-use crate::value::{Base, BaseValue, StampedNote, short_until};
+use crate::task::{add_reminder, fetch_each};
+use crate::value::{Base, BaseValue, StampedReminder, short_until};
 use crate::{Feeds, Outcome, Partition, StoreContents, TaskResult, Writes};
 
 /// A task that folds records.
@@ -27,7 +27,7 @@ pub struct Fold {
     pub upto: SeqNum,
     /// How long results are kept.
     pub retention: Retention,
-    /// The node's stamp, for the notes of results (F5).
+    /// The node's stamp, for the reminders of results (F5).
     pub stamp: u64,
     /// After a crash or a copy, the store may have bases and results that are ahead of the folded records.
     /// None of them has a later position or cursor than this (F6).
@@ -99,7 +99,8 @@ struct DeploymentRecord {
 /// What a fold changes in the store.
 struct Changes {
     writes: Writes,
-    /// Stored values and binaries that may no longer be named by anything. Each gets a note (F4 in `lib.rs`).
+    /// Stored values and binaries that may no longer be named by anything. Each gets a reminder (F4 in
+    /// `lib.rs`).
     unnamed: BTreeSet<Key>,
     /// The earliest time at which one of the new results expires.
     first_expiry_ns: u64,
@@ -166,7 +167,7 @@ impl FoldShare {
         let contents = slices.into_iter().reduce(Contents::followed_by).unwrap_or_default();
 
         // These records will be trimmed, and then no longer keep the stored values that they name. So each
-        // such value gets a note for deletion, unless a base or a result in the store names it.
+        // such value gets a reminder for deletion, unless a base or a result in the store names it.
         let mut changes = Changes {
             writes: Writes::new(),
             unnamed: contents.deletion_candidates,
@@ -183,10 +184,10 @@ impl FoldShare {
         let Changes { mut writes, unnamed, first_expiry_ns, .. } = changes;
         writes.extend(contents.pieces.into_iter().map(|(key, base)| (key, Some(base))));
         for key in &unnamed {
-            add_note(&mut writes, key::note(Kind::UnnamedNote, upto.0, key));
+            add_reminder(&mut writes, key::reminder(Kind::UnnamedReminder, upto.0, key));
         }
         for (need, seq) in contents.needs {
-            add_note(&mut writes, need.note(seq));
+            add_reminder(&mut writes, need.reminder(seq));
         }
         let expired_upto_ns = retention.expired_upto_ns(latest_ns);
         let result = TaskResult::Folded { upto, expired_upto_ns, first_expiry_ns };
@@ -338,12 +339,12 @@ impl Changes {
         })?;
 
         // A tree is built much quicker from keys in order than by insertions.
-        let notes = std::mem::replace(&mut self.writes, Writes::from_iter(bases));
-        self.writes.extend(notes);
+        let reminders = std::mem::replace(&mut self.writes, Writes::from_iter(bases));
+        self.writes.extend(reminders);
         Ok(())
     }
 
-    /// Whether the base of an object is to be written, and if so, adds its notes. The store may have this
+    /// Whether the base of an object is to be written, and if so, adds its reminders. The store may have this
     /// base or a newer one, if the records are folded again. `found` is what the store has.
     fn replaces_base(&mut self, key: &Key, found: Option<&[u8]>, encoded: &[u8]) -> bool {
         let new = parse_own(encoded);
@@ -360,7 +361,7 @@ impl Changes {
 
         self.keep_value_of(key, &new);
         if new.value == BaseValue::Deleted {
-            add_note(&mut self.writes, key::note(Kind::DeletionNote, new.seq.0, key));
+            add_reminder(&mut self.writes, key::reminder(Kind::DeletionReminder, new.seq.0, key));
         }
         true
     }
@@ -380,14 +381,16 @@ impl Changes {
         roots: Vec<RootRecord>,
         known_upto: SeqNum,
     ) -> Result<(), S::Error> {
-        let notes = Kind::ExpiryNote as u8;
-        let has_notes = !roots.is_empty()
-            && !store.keys(&[notes], &[notes + 1], 1)?.is_empty()
+        let reminders = Kind::ExpiryReminder as u8;
+        let has_reminders = !roots.is_empty()
+            && !store.keys(&[reminders], &[reminders + 1], 1)?.is_empty()
             && !broken!(NotedResultUnread);
         let mut to_read = Vec::new();
         for (id, root) in roots {
             let key = key::result(id);
-            if !has_notes && root.init.as_ref().is_some_and(|init| init.cursor > Some(known_upto)) {
+            if !has_reminders
+                && root.init.as_ref().is_some_and(|init| init.cursor > Some(known_upto))
+            {
                 self.write_result(key, None, *root);
             } else {
                 to_read.push((key, root));
@@ -408,10 +411,14 @@ impl Changes {
             expired.stored_values(|value| {
                 self.unnamed.insert(key::value_of(&value));
             });
-            // Its note loses the stamp. Otherwise, the new result would be deleted in its place (F5).
-            let has_note = short_until(&expired, found.map_or(0, <[u8]>::len)).is_none();
-            if let Some(end) = expired.end.filter(|_| has_note && !broken!(StampOutlivesResult)) {
-                add_note(&mut self.writes, key::note(Kind::ExpiryNote, end.kept_until_ns, &key));
+            // Its reminder loses the stamp. Otherwise, the new result would be deleted in its place (F5).
+            let has_reminder = short_until(&expired, found.map_or(0, <[u8]>::len)).is_none();
+            if let Some(end) = expired.end.filter(|_| has_reminder && !broken!(StampOutlivesResult))
+            {
+                add_reminder(
+                    &mut self.writes,
+                    key::reminder(Kind::ExpiryReminder, end.kept_until_ns, &key),
+                );
             }
         }
 
@@ -455,9 +462,10 @@ impl Changes {
                 expiry_ns.filter(|_| short_until(&kept, stored.len()).is_none())
             {
                 let result_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
-                let stamped = StampedNote { stamp: self.stamp, result_bytes };
+                let stamped = StampedReminder { stamp: self.stamp, result_bytes };
                 let value = if names_values { Vec::new() } else { stamped.encode() };
-                self.writes.insert(key::note(Kind::ExpiryNote, expiry_ns, &key), Some(value));
+                self.writes
+                    .insert(key::reminder(Kind::ExpiryReminder, expiry_ns, &key), Some(value));
             }
             self.writes.insert(key, Some(stored));
         }

@@ -5,12 +5,12 @@
 //! stored value:      kind u8 | table_len u16 | table | key | id u128
 //! result of a root:  kind u8 | root u128
 //! piece of a binary: kind u8 | hash | offset u64
-//! note:              kind u8 | when u64 | what it is about
+//! reminder:          kind u8 | when u64 | what it is about
 //! ```
 //!
-//! A *note* tells garbage collection what to look at later. Its subject is another key, a tombstone, or the
-//! binaries that a root may still run. `when` says when the note is due: it is a position, a time, or the
-//! number of a round. A *round* is a group of items that a node deletes together.
+//! A *reminder* tells garbage collection what to look at later. Its subject is another key, a tombstone, or
+//! the binaries that a root may still run. `when` says when the reminder is due: it is a position, a time, or
+//! the number of a round. A *round* is a group of items that a node deletes together.
 //!
 //! All integers are big-endian, so that keys sort by them.
 
@@ -36,29 +36,29 @@ pub enum Kind {
     Result = b'r',
     /// A piece of a function's binary.
     Binary = b'f',
-    /// A note about the base of an object that was deleted at the position `when`.
-    DeletionNote = b'd',
-    /// A note about a result, which is kept until the time `when`.
-    ExpiryNote = b't',
-    /// A note about a stored value or a binary that seems to be unused: nothing in the store named it when
-    /// the log was folded up to `when`.
-    UnnamedNote = b'u',
-    /// A note about a cell's tombstone. Every member has the tombstone, or something newer. So the tombstone
-    /// can be deleted in the round `when`.
-    TombstoneNote = b'e',
-    /// A note about the code that a root may still need: one binary, or all functions as they were deployed
-    /// at some position. `when` is the position of the record that shows this need.
-    NeedNote = b'n',
+    /// A reminder about the base of an object that was deleted at the position `when`.
+    DeletionReminder = b'd',
+    /// A reminder about a result, which is kept until the time `when`.
+    ExpiryReminder = b't',
+    /// A reminder about a stored value or a binary that seems to be unused: nothing in the store named it
+    /// when the log was folded up to `when`.
+    UnnamedReminder = b'u',
+    /// A reminder about a cell's tombstone. Every member has the tombstone, or something newer. So the
+    /// tombstone can be deleted in the round `when`.
+    TombstoneReminder = b'e',
+    /// A reminder about the code that a root may still need: one binary, or all functions as they were
+    /// deployed at some position. `when` is the position of the record that shows this need.
+    NeedReminder = b'n',
 }
 
 impl Kind {
-    /// All kinds of notes.
-    pub const NOTES: [Self; 5] = [
-        Self::DeletionNote,
-        Self::ExpiryNote,
-        Self::UnnamedNote,
-        Self::TombstoneNote,
-        Self::NeedNote,
+    /// All kinds of reminders.
+    pub const REMINDERS: [Self; 5] = [
+        Self::DeletionReminder,
+        Self::ExpiryReminder,
+        Self::UnnamedReminder,
+        Self::TombstoneReminder,
+        Self::NeedReminder,
     ];
 
     /// Whether `key` is of this kind.
@@ -77,8 +77,8 @@ const OFFSET_BYTES: usize = size_of::<u64>();
 /// The length of the prefix that the keys of all pieces of a binary share: the kind, and the hash.
 const BINARY_KEY_BYTES: usize = 1 + 32;
 
-/// The length of the kind and of `when`, with which the key of a note begins.
-const NOTE_HEAD_BYTES: usize = 1 + size_of::<u64>();
+/// The length of the kind and of `when`, with which the key of a reminder begins.
+const REMINDER_HEAD_BYTES: usize = 1 + size_of::<u64>();
 
 /// The beginning of every key that is about an object.
 fn of_object(kind: Kind, object: ObjectKey<'_>) -> Vec<u8> {
@@ -190,7 +190,7 @@ pub fn after_table(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// The key that stands for a whole binary in notes. The keys of all its pieces begin with it.
+/// The key that stands for a whole binary in reminders. The keys of all its pieces begin with it.
 #[must_use]
 pub fn binary(hash: &[u8; 32]) -> Key {
     [&[Kind::Binary as u8][..], hash].concat().into()
@@ -229,22 +229,22 @@ pub fn id_of_binary(hash: &[u8; 32]) -> ValueId {
     ValueId(u128::from_be_bytes(*first_half))
 }
 
-/// The key of a note. `about` is usually another key.
+/// The key of a reminder. `about` is usually another key.
 #[must_use]
-pub fn note(kind: Kind, when: u64, about: &[u8]) -> Key {
+pub fn reminder(kind: Kind, when: u64, about: &[u8]) -> Key {
     [&[kind as u8][..], &when.to_be_bytes(), about].concat().into()
 }
 
-/// The key of a [`Kind::TombstoneNote`]. `cell` is the key of the cell.
+/// The key of a [`Kind::TombstoneReminder`]. `cell` is the key of the cell.
 #[must_use]
-pub fn tombstone_note(round: u64, cell: &[u8], tombstone: &[u8]) -> Key {
-    note(Kind::TombstoneNote, round, &[cell, tombstone].concat())
+pub fn tombstone_reminder(round: u64, cell: &[u8], tombstone: &[u8]) -> Key {
+    reminder(Kind::TombstoneReminder, round, &[cell, tombstone].concat())
 }
 
-/// Parses the key of a note. Returns its position, time or round, and what it is about.
+/// Parses the key of a reminder. Returns its position, time or round, and what it is about.
 #[must_use]
-pub fn parse_note(key: &[u8]) -> Option<(u64, &[u8])> {
-    let (head, about) = key.split_at_checked(NOTE_HEAD_BYTES)?;
+pub fn parse_reminder(key: &[u8]) -> Option<(u64, &[u8])> {
+    let (head, about) = key.split_at_checked(REMINDER_HEAD_BYTES)?;
     let when = head.last_chunk()?;
     Some((u64::from_be_bytes(*when), about))
 }
@@ -264,14 +264,15 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_notes_are_parsed() {
+    fn keys_of_reminders_are_parsed() {
         let key = value(OBJECT, ID);
-        assert_eq!(parse_note(&note(Kind::UnnamedNote, 300, &key)), Some((300, &*key)));
+        assert_eq!(parse_reminder(&reminder(Kind::UnnamedReminder, 300, &key)), Some((300, &*key)));
     }
 
     #[test]
-    fn notes_are_in_the_order_in_which_they_are_due() {
-        let notes = [1, 255, 256, 1 << 40].map(|when| note(Kind::ExpiryNote, when, b"\xff"));
-        assert!(notes.is_sorted());
+    fn reminders_are_in_the_order_in_which_they_are_due() {
+        let reminders =
+            [1, 255, 256, 1 << 40].map(|when| reminder(Kind::ExpiryReminder, when, b"\xff"));
+        assert!(reminders.is_sorted());
     }
 }

@@ -44,16 +44,16 @@ impl Partition {
     }
 }
 
-/// The key that a note is about. Every other key stands for itself.
+/// The key that a reminder is about. Every other key stands for itself.
 fn subject(key: &[u8]) -> Option<&[u8]> {
-    if !Kind::NOTES.iter().any(|kind| kind.matches(key)) {
+    if !Kind::REMINDERS.iter().any(|kind| kind.matches(key)) {
         return Some(key);
     }
-    if Kind::NeedNote.matches(key) || broken!(NoteInOtherPart) {
+    if Kind::NeedReminder.matches(key) || broken!(ReminderInOtherPart) {
         return None;
     }
-    let (_, about) = key::parse_note(key)?;
-    let besides = if Kind::TombstoneNote.matches(key) { key::TOMBSTONE_BYTES } else { 0 };
+    let (_, about) = key::parse_reminder(key)?;
+    let besides = if Kind::TombstoneReminder.matches(key) { key::TOMBSTONE_BYTES } else { 0 };
     about.get(..about.len().checked_sub(besides)?)
 }
 

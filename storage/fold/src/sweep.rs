@@ -1,16 +1,16 @@
 //! The *sweep*: a slow search for garbage that folding does not find. Such a stored value or binary is named
-//! by nothing, and has no note that would lead to its deletion. For example, a root may have stored a value,
-//! and ended before it appended a record that names the value.
+//! by nothing, and has no reminder that would lead to its deletion. For example, a root may have stored a
+//! value, and ended before it appended a record that names the value.
 
 use halfmoon_wire::SeqNum;
 
 use crate::delete::is_named;
 use crate::key::{self, Key, Kind};
-use crate::task::add_note;
+use crate::task::add_reminder;
 use crate::{Outcome, StoreContents, TaskResult, Writes};
 
-/// A task that goes through some binaries or stored values. It gives a note to each binary, and to each value
-/// that nothing names. The binaries come first, in the order of their keys, and then the stored values.
+/// A task that goes through some binaries or stored values. It gives a reminder to each binary, and to each
+/// value that nothing names. The binaries come first, in the order of their keys, and then the stored values.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sweep {
     /// The last key that the previous task has looked at. It is empty for the first task.
@@ -32,8 +32,8 @@ impl Sweep {
         Ok(Outcome { writes, result: TaskResult::Swept { last } })
     }
 
-    /// Gives a note to each of the next binaries. Whether something names them is only looked up when the
-    /// notes are due. Returns the last binary that got a note, or `None` if no binaries are left.
+    /// Gives a reminder to each of the next binaries. Whether something names them is only looked up when the
+    /// reminders are due. Returns the last binary that got a reminder, or `None` if no binaries are left.
     fn sweep_binaries<S: StoreContents>(
         &self,
         store: &S,
@@ -46,14 +46,14 @@ impl Sweep {
         let mut last = self.after.clone();
         for _ in 0..self.count {
             let Some(next) = next_binary(store, &last)? else { return Ok(None) };
-            add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, &next));
+            add_reminder(writes, key::reminder(Kind::UnnamedReminder, self.folded.0, &next));
             last = next;
         }
         Ok(Some(last))
     }
 
-    /// Gives a note to each of the next stored values, if nothing names it now. Returns the last value that
-    /// was checked, or `None` if no values are left.
+    /// Gives a reminder to each of the next stored values, if nothing names it now. Returns the last value
+    /// that was checked, or `None` if no values are left.
     fn sweep_values<S: StoreContents>(
         &self,
         store: &S,
@@ -68,7 +68,7 @@ impl Sweep {
         let are_named = store.read_each(&keys, |store, key| is_named(store, key))?;
         for (key, is_named) in keys.iter().zip(are_named) {
             if !is_named {
-                add_note(writes, key::note(Kind::UnnamedNote, self.folded.0, key));
+                add_reminder(writes, key::reminder(Kind::UnnamedReminder, self.folded.0, key));
             }
         }
         Ok(if keys.len() < self.count { None } else { keys.last().cloned() })

@@ -232,14 +232,17 @@ impl Share {
         }?;
 
         let only_writes = || outcome.writes.values().all(Option::is_some);
-        assert!(may_delete || only_writes(), "F2 to F4: nothing is deleted before its note is due");
+        assert!(
+            may_delete || only_writes(),
+            "F2 to F4: nothing is deleted before its reminder is due"
+        );
         Ok(outcome)
     }
 }
 
-/// Writes a note.
-pub(crate) fn add_note(writes: &mut Writes, note: Key) {
-    writes.insert(note, Some(Vec::new()));
+/// Writes a reminder.
+pub(crate) fn add_reminder(writes: &mut Writes, reminder: Key) {
+    writes.insert(reminder, Some(Vec::new()));
 }
 
 /// Fetches the values of many keys together. Calls `visit` with each key, its item and its value, in order.

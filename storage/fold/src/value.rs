@@ -7,7 +7,7 @@
 //!          seq u64 | 3 | id u128 | patch        the same, with a patch
 //!          seq u64 | 4 | id u128 | basis | patch    the same, with what the patch was made for
 //! result:  the bytes of a `KeptRoot`
-//! note:    nothing, or for a result: stamp u64 | length of the result u32
+//! reminder: nothing, or for a result: stamp u64 | length of the result u32
 //! ```
 //!
 //! All integers are little-endian.
@@ -65,19 +65,19 @@ pub(crate) fn short_until(kept: &KeptRoot, len: usize) -> Option<u64> {
     kept.end.as_ref().filter(|_| is_short).map(|end| end.kept_until_ns)
 }
 
-/// The value of a note whose result may be deleted without being read (F5 in `lib.rs`).
+/// The value of a reminder whose result may be deleted without being read (F5 in `lib.rs`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct StampedNote {
+pub(crate) struct StampedReminder {
     pub(crate) stamp: u64,
     pub(crate) result_bytes: u32,
 }
 
-impl StampedNote {
+impl StampedReminder {
     pub(crate) fn encode(self) -> Vec<u8> {
         [&self.stamp.to_le_bytes()[..], &self.result_bytes.to_le_bytes()].concat()
     }
 
-    /// `None` if the note has no stamp.
+    /// `None` if the reminder has no stamp.
     pub(crate) fn parse(stored: &[u8]) -> Option<Self> {
         let (stamp, len) = stored.split_first_chunk()?;
         let result_bytes = u32::from_le_bytes(len.try_into().ok()?);

@@ -517,13 +517,13 @@ fn a_stored_value_is_deleted_once_another_value_has_replaced_it() {
     assert!(store.has(&first), "the base names it");
 
     store.fold(&[write(2, 1, Some(large(2)))], 2);
-    assert!(store.has(&first), "it only got a note");
+    assert!(store.has(&first), "it only got a reminder");
     store.delete_due_except(2, &[ValueId(1)]);
     assert!(store.has(&first), "it was stored again, so a record that names it may still come");
 
     store.delete_due(2);
     assert!(!store.has(&first) && store.has(&second));
-    assert_eq!(store.count(Kind::UnnamedNote), 0);
+    assert_eq!(store.count(Kind::UnnamedReminder), 0);
 }
 
 #[test]
@@ -559,18 +559,18 @@ fn a_stored_patch_is_kept_for_as_long_as_the_base_names_it() {
 }
 
 #[test]
-fn a_stored_value_is_kept_if_a_record_names_it_before_its_note_is_due() {
+fn a_stored_value_is_kept_if_a_record_names_it_before_its_reminder_is_due() {
     let mut store = Store::default();
     let key = store.put_value(&object(1), ValueId(1));
     store.sweep(0);
-    assert_eq!(store.count(Kind::UnnamedNote), 1, "no record names it yet");
+    assert_eq!(store.count(Kind::UnnamedReminder), 1, "no record names it yet");
 
     store.fold(&[write(1, 1, Some(large(1)))], 1);
     store.delete_due(1);
     assert!(store.has(&key));
 
     store.sweep(1);
-    assert_eq!(store.count(Kind::UnnamedNote), 0, "the base names it");
+    assert_eq!(store.count(Kind::UnnamedReminder), 0, "the base names it");
 }
 
 #[test]
@@ -581,7 +581,7 @@ fn sweeps_find_every_stored_value_that_nothing_names() {
     }
     store.fold(&[write(1, 1, Some(large(4)))], 1);
     store.delete_due(1);
-    assert_eq!(store.count(Kind::Value), 10, "the others have no notes yet");
+    assert_eq!(store.count(Kind::Value), 10, "the others have no reminders yet");
 
     store.sweep(1);
     store.delete_due(1);
@@ -610,7 +610,7 @@ fn an_object_that_is_written_again_after_its_deletion_keeps_its_base() {
     store.delete_due(3);
     assert_eq!(store.base(&object(1)), Some((SeqNum(3), Some(inline(3)))));
     assert_eq!(store.base(&object(2)), None);
-    assert_eq!(store.count(Kind::DeletionNote), 0);
+    assert_eq!(store.count(Kind::DeletionReminder), 0);
 }
 
 #[test]
@@ -622,7 +622,7 @@ fn a_tombstone_is_deleted_with_its_round_unless_the_cell_was_written_again() {
     let newer_cell = [6; key::TOMBSTONE_BYTES];
     for (cell, current) in [(&deleted, tombstone), (&written_again, newer_cell)] {
         store.0.insert(cell.clone(), Arc::from(current));
-        store.0.insert(key::tombstone_note(ROUND, cell, &tombstone), Arc::from([]));
+        store.0.insert(key::tombstone_reminder(ROUND, cell, &tombstone), Arc::from([]));
     }
 
     store.delete_due(ROUND - 1);
@@ -671,7 +671,8 @@ fn expire(expiries: std::ops::Range<u64>, stamp: u64) -> Task {
     Task::Delete(Delete { expiries, stamp, ..Delete::default() })
 }
 
-/// The records of a root with the id 1 that begins at this position, and has a result with a stamped note.
+/// The records of a root with the id 1 that begins at this position, and has a result with a stamped
+/// reminder.
 fn long_root(seq: u64) -> [Vec<u8>; 2] {
     root_with(seq, Stored::Inline(vec![1; SHORT_BELOW_BYTES]))
 }
@@ -682,7 +683,7 @@ fn root_with(seq: u64, result: Stored) -> [Vec<u8>; 2] {
 }
 
 #[test]
-fn a_result_expires_without_being_read_if_its_note_has_the_stamp_of_the_node() {
+fn a_result_expires_without_being_read_if_its_reminder_has_the_stamp_of_the_node() {
     for (stamp, reads) in [(STAMP, vec![]), (STAMP + 1, vec![1])] {
         let mut store = Store::default();
         store.fold(&long_root(1), 2);
@@ -716,7 +717,7 @@ fn a_result_that_has_replaced_an_expired_one_does_not_expire_with_it() {
 }
 
 #[test]
-fn a_copied_result_does_not_expire_with_the_note_of_an_earlier_one() {
+fn a_copied_result_does_not_expire_with_the_reminder_of_an_earlier_one() {
     let (mut store, mut source) = (Store::default(), Store::default());
     store.fold(&long_root(1), 2);
     source.fold(&long_root(3), 4);
@@ -727,10 +728,13 @@ fn a_copied_result_does_not_expire_with_the_note_of_an_earlier_one() {
 }
 
 #[test]
-fn a_stamped_note_does_not_outlast_its_result() {
-    // The time of the log has gone back, so the note of an earlier root is due after the result's own.
+fn a_stamped_reminder_does_not_outlast_its_result() {
+    // The time of the log has gone back, so the reminder of an earlier root is due after the result's own.
     let (mut store, later) = (Store::default(), 9 + KEEP_RESULTS_NS);
-    store.0.insert(key::note(Kind::ExpiryNote, later, &key::result(InstanceId(1))), Arc::from([]));
+    store.0.insert(
+        key::reminder(Kind::ExpiryReminder, later, &key::result(InstanceId(1))),
+        Arc::from([]),
+    );
     store.fold(&long_root(1), 2);
     store.run(expire(later..later + 1, STAMP));
     assert_eq!(store, Store::default());
@@ -937,11 +941,11 @@ fn a_binary_is_deleted_once_no_function_uses_it() {
     store.fold(&[deploy(4, 1, &[3]), deploy(5, 2, &[1])], 5);
     store.delete_due(5);
     assert_eq!(store.binaries(), [2]);
-    assert_eq!(store.count(Kind::UnnamedNote), 0);
+    assert_eq!(store.count(Kind::UnnamedReminder), 0);
 }
 
 #[test]
-fn a_note_from_before_its_replacement_deletes_no_binary() {
+fn a_reminder_from_before_its_replacement_deletes_no_binary() {
     let mut store = Store::with_binaries(&[1, 2]);
     store.fold(&[deploy(1, 1, &[])], 1);
     store.sweep(1);
@@ -1000,7 +1004,7 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
         };
         assert_eq!(binaries_after(8, 8) == [1, 9], is_needed, "the root needs {need}");
         assert_eq!(binaries_after(9, 9), [9], "the root has ended");
-        assert_eq!(store.count(Kind::NeedNote), 0);
+        assert_eq!(store.count(Kind::NeedReminder), 0);
     }
 }
 
@@ -1020,7 +1024,7 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
     store.put_binary(1, 3000);
     store.sweep(0);
     let mut tasks = 0;
-    while store.count(Kind::UnnamedNote) > 0 {
+    while store.count(Kind::UnnamedReminder) > 0 {
         store.delete_due(0);
         tasks += 1;
     }
@@ -1044,13 +1048,16 @@ fn each_planted_bug_is_found() {
         ("StoredPatchDeletedEarly", a_stored_patch_is_kept_for_as_long_as_the_base_names_it),
         ("NewerBaseUnread", unread),
         ("NamingBaseUnread", unread),
-        ("NoteInOtherPart", sweeps_find_every_stored_value_that_nothing_names),
+        ("ReminderInOtherPart", sweeps_find_every_stored_value_that_nothing_names),
         ("NeedInOtherPart", a_replaced_binary_is_kept_for_any_suspended_root),
         ("StampOutlivesResult", a_result_that_has_replaced_an_expired_one_does_not_expire_with_it),
-        ("ForeignStampTrusted", a_copied_result_does_not_expire_with_the_note_of_an_earlier_one),
+        (
+            "ForeignStampTrusted",
+            a_copied_result_does_not_expire_with_the_reminder_of_an_earlier_one,
+        ),
         ("EndOfEarlierRootKept", a_copied_root_does_not_get_the_end_of_an_earlier_one),
         ("ResultForgotten", a_root_leaves_its_result_for_as_long_as_it_is_kept),
-        ("OldNoteDeletesBinary", a_note_from_before_its_replacement_deletes_no_binary),
+        ("OldReminderDeletesBinary", a_reminder_from_before_its_replacement_deletes_no_binary),
         ("UsedBinaryDeleted", a_binary_is_deleted_once_no_function_uses_it),
         (
             "BinaryOfCheckpointDeleted",

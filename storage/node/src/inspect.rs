@@ -297,7 +297,7 @@ impl StateReader {
                     visit(previous);
                 }
             }
-            Some(StateEntry::Note) => {}
+            Some(StateEntry::Reminder) => {}
             // Such keys are about the embedded database itself, as `!synced` is.
             None if key.first() == Some(&b'!') => {}
             None => visit(StateItem::Unknown { key: &key }),

@@ -45,7 +45,7 @@ use crate::stagger::Stagger;
 use crate::state::answer::{Pending, ValueForm, Wanted};
 use crate::state::bookmarks::Bookmarks;
 use crate::state::cache::Cache;
-use crate::state::collecting::GarbageNotes;
+use crate::state::collecting::GarbageState;
 use crate::state::comparing::OwnOutline;
 use crate::state::damage::OwnValue;
 use crate::state::reading::BinaryRead;
@@ -93,7 +93,7 @@ pub(crate) struct State<F> {
     folded: SeqNum,
     /// The position up to which the log is folded, durably.
     durably_folded: SeqNum,
-    garbage: GarbageNotes,
+    garbage: GarbageState,
     /// Requests that continue once the state log is durable up to an entry.
     waiting_for_flush: BTreeMap<u64, Vec<Pending>>,
     /// The reads that the database is working on, by their ids.
@@ -178,7 +178,7 @@ impl<F: Clone> State<F> {
         }
 
         puts.retain(|put| put.last_entry > trimmed);
-        let garbage = GarbageNotes::new(&log, folded);
+        let garbage = GarbageState::new(&log, folded);
         let bookmarks = Bookmarks::open(&mut *database, trimmed, parts.has_all_state);
         let mut state = Self {
             log,

@@ -96,7 +96,7 @@ pub mod narrow {
     pub const RECORD_MAX_BYTES: usize = 256 * 1024;
     /// The most reads that a record depends on.
     pub const READS_MAX: usize = 96;
-    /// The most writes of a record, with the marks of watched objects.
+    /// The most writes of a record, with the markers of watched objects.
     pub const WRITES_MAX: usize = 48;
     /// The most tags of a record.
     pub const TAGS_MAX: usize = 64;

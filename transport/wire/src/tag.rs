@@ -27,7 +27,7 @@ enum Kind {
     Line = 15,
     Queue = 16,
     NewKeys = 17,
-    Turn = 18,
+    Grant = 18,
     Feeds = 19,
 }
 
@@ -101,10 +101,10 @@ pub fn rivals(run: RunId) -> Tag {
     hash(Kind::Rivals, &run.0.to_le_bytes())
 }
 
-/// The tag of the record that ends the turn of an engine, which its claim with this number has asked for.
+/// The tag of the record that ends the grant of an engine, which its claim with this number has asked for.
 #[must_use]
-pub fn turn(engine: NodeId, incarnation: Incarnation, number: u64) -> Tag {
-    hash(Kind::Turn, [engine.0.into(), incarnation.0, number].map(u64::to_le_bytes).as_flattened())
+pub fn grant(engine: NodeId, incarnation: Incarnation, number: u64) -> Tag {
+    hash(Kind::Grant, [engine.0.into(), incarnation.0, number].map(u64::to_le_bytes).as_flattened())
 }
 
 /// The tag of the records by which roots enter the [line](crate::wait::line) with this name.

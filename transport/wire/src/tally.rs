@@ -7,8 +7,8 @@ use crate::limits::{
 
 /// What a write takes in its record, besides its key and its value: a tag, a place in the list, and a kind.
 pub const WRITE_BYTES: usize = 21;
-/// What the [mark](crate::wait::mark) of a watched object takes.
-const MARK_BYTES: usize = WRITE_BYTES + 17;
+/// What the [marker](crate::wait::marker) of a watched object takes.
+const MARKER_BYTES: usize = WRITE_BYTES + 17;
 /// What the name of a table takes, at most.
 pub const TABLE_BYTES: usize = TABLE_NAME_MAX_BYTES + 8;
 /// What a value counts besides, if it stays in its record only for a feed. A list of few writes is not
@@ -53,7 +53,7 @@ impl WriteTally {
             _ => SHORT_MAX_BYTES,
         };
         let own = WRITE_BYTES + key_bytes + in_record;
-        let own = (own + usize::from(is_watched) * MARK_BYTES).max(before.unwrap_or(0));
+        let own = (own + usize::from(is_watched) * MARKER_BYTES).max(before.unwrap_or(0));
         let is_new_table = !self.tables.iter().rev().any(|known| known == table);
 
         let objects = self.objects + usize::from(before.is_none());

@@ -7,14 +7,14 @@
 //! d | state | function | time | root | engine when to wake the root, and which engine has suspended it
 //! f | root                                    the image of a root that has failed unnoticed
 //! j | root | number                           a piece of the root's journals, if those are long
-//! l | time | batch | line                     a waiter of the line may get its turn
-//! m | object                                  a mark: roots that watch the object may have missed a write
+//! l | time | batch | line                     a waiter of the line may be admitted
+//! m | object                                  a marker: roots that watch the object may have missed a write
 //! n | position | root                         the root may run what was deployed at this position
 //! p | line                                    the time of the line's last start, under a rate
-//! q | line                                    a member of the line may be suspended
+//! q | line                                    an entrant of the line may be suspended
 //! r | function | time | root                  the root has missed a write, and waits for room to be woken
 //! s | name of a function                      the next run of the function's schedule
-//! t | line | is waiter | number | root        the root is a member of the line
+//! t | line | is waiter | number | root        the root is an entrant of the line
 //! w | object | root                           the root watches the object
 //! ```
 //!
@@ -44,8 +44,8 @@ pub const CHILD: u8 = b'c';
 pub const DUE: u8 = b'd';
 /// The first byte of the key of each piece of journals.
 pub const PIECE: u8 = b'j';
-/// The first byte of each mark.
-pub const MARK: u8 = b'm';
+/// The first byte of each marker.
+pub const MARKER: u8 = b'm';
 /// The first byte of each key that keeps deployed binaries.
 pub const NEED: u8 = b'n';
 /// The first byte of each key that says that a root is ready.
@@ -60,11 +60,11 @@ pub const IMAGE: u8 = b'a';
 pub const FAILURE: u8 = b'f';
 /// The first byte of the key of each line.
 pub const LINE: u8 = b'q';
-/// The first byte of each mark of a line.
-pub const LINE_MARK: u8 = b'l';
+/// The first byte of each marker of a line.
+pub const LINE_MARKER: u8 = b'l';
 /// The first byte of the key of each line's pace.
 pub const PACE: u8 = b'p';
-/// The first byte of the key of each suspended member of a line.
+/// The first byte of the key of each suspended entrant of a line.
 pub const STANDING: u8 = b't';
 
 /// Why a root is suspended, in one word.
@@ -79,7 +79,7 @@ pub enum State {
     Parked = 2,
     /// The root has ended with an error, and nobody waited for it. It is listed until a person deals with it.
     Failed = 3,
-    /// The root waits for its turn in a [line](mod@line). Its time says since when, and does not wake it.
+    /// The root waits for admission in a [line](mod@line). Its time says since when, and does not wake it.
     InLine = 4,
 }
 
@@ -229,24 +229,24 @@ pub fn schedule(function: &str) -> Object {
     object([&[SCHEDULE][..], function.as_bytes()].concat())
 }
 
-/// The mark of a watched object.
+/// The marker of a watched object.
 #[must_use]
-pub fn mark(watched: &Object) -> Object {
+pub fn marker(watched: &Object) -> Object {
     let mut name = Vec::new();
     Writer(&mut name).text(&watched.table).bytes(&watched.key);
-    object([&[MARK][..], &xxh3_128(&name).to_be_bytes()].concat())
+    object([&[MARKER][..], &xxh3_128(&name).to_be_bytes()].concat())
 }
 
-/// The bytes with which the keys of all roots begin that watch the object with this mark.
+/// The bytes with which the keys of all roots begin that watch the object with this marker.
 #[must_use]
-pub fn watchers(mark: &[u8]) -> Vec<u8> {
-    [&[WATCH], mark.get(1..).unwrap_or_default()].concat()
+pub fn watchers(marker: &[u8]) -> Vec<u8> {
+    [&[WATCH], marker.get(1..).unwrap_or_default()].concat()
 }
 
 /// The key by which a root watches an object.
 #[must_use]
 pub fn watch(watched: &Object, root: InstanceId) -> Vec<u8> {
-    [&watchers(&mark(watched).key)[..], &root.0.to_be_bytes()].concat()
+    [&watchers(&marker(watched).key)[..], &root.0.to_be_bytes()].concat()
 }
 
 /// The root whose key of [`watch`] this is.

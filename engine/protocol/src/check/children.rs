@@ -1,5 +1,5 @@
 //! The exhaustive test of [children](crate::detached). A parent waits for its child, which may end at any
-//! moment. An engine wakes the parent only if it finds a mark. A person may wake it once without a reason.
+//! moment. An engine wakes the parent only if it finds a marker. A person may wake it once without a reason.
 
 use halfmoon_wire::wait::{self, child, digest};
 use halfmoon_wire::{InstanceId, SeqNum};
@@ -45,7 +45,7 @@ fn make_stage() -> Stage {
             let done = match strand {
                 0 => run_parent(&mock).await,
                 1 | 2 => run_child(&mock).await,
-                3 => clear_mark(&mock).await,
+                3 => clear_marker(&mock).await,
                 _ => wake_parent(&mock, SeqNum::MAX).await,
             };
             if let Err(stop) = done {
@@ -117,12 +117,12 @@ async fn finish(attempt: Box<Attempt<Mock>>, children: &[Vec<u8>]) -> Result<(),
     finish.append().await
 }
 
-async fn clear_mark(mock: &Mock) -> Result<(), Stopped> {
+async fn clear_marker(mock: &Mock) -> Result<(), Stopped> {
     let is_marked = |world: &World, _| {
-        object_of_child(world).is_some_and(|it| !world.stream(wait::mark(&it).tag()).is_empty())
+        object_of_child(world).is_some_and(|it| !world.stream(wait::marker(&it).tag()).is_empty())
     };
     let at = mock.until(is_marked, root_id(0)).await;
-    let marked = watch::marked_at(mock, &wait::mark(&look(mock, object_of_child)), at).await?;
+    let marked = watch::marked_at(mock, &wait::marker(&look(mock, object_of_child)), at).await?;
     wake_parent(mock, marked.unwrap_or_default()).await
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Posted {
     index: usize,
 }
 
-/// A reservation that is always granted. The explorer may let other strands go on before it grants the
+/// A reservation that is always free. The explorer may let other strands go on before it gives out the
 /// reservation.
 pub(crate) struct MockReservation {
     mock: Mock,

@@ -169,19 +169,19 @@ const QUEUES: &[(Broken, &str)] = &[
     (Broken::EntryUnchecked, "two find the line free"),
     (Broken::WaiterEntersWithoutTag, "a waiter, and one that only reads"),
     (Broken::ReplyBeforeEntry, "a waiter, and one that only reads"),
-    (Broken::RunWithoutTurn, "rivals"),
-    (Broken::RunsWithoutTurn, "two find the line free"),
-    (Broken::WaitsWithoutMark, "two find the line free"),
+    (Broken::RunWithoutAdmission, "rivals"),
+    (Broken::RunsWithoutAdmission, "two find the line free"),
+    (Broken::WaitsWithoutMarker, "two find the line free"),
     (Broken::HolderSleepsUnseen, "a holder sleeps"),
-    (Broken::LeavesWithoutMark, "two find the line free"),
+    (Broken::LeavesWithoutMarker, "two find the line free"),
     (Broken::CancelMarksNobody, "a waiter is cancelled"),
     (Broken::LeavesUnchecked, "two find the line free"),
     (Broken::AwakeHolderUncounted, "two find the line free"),
-    (Broken::TurnIgnoresRelease, "a release"),
+    (Broken::AdmissionIgnoresRelease, "a release"),
     (Broken::LineUnmarkedUnconditionally, "two find the line free"),
     (Broken::LineDeletedEarly, "two find the line free"),
     (Broken::PaceUnchecked, "a rate, and a retry"),
-    (Broken::TurnByEngineClock, "a rate, and a fast clock"),
+    (Broken::AdmissionByEngineClock, "a rate, and a fast clock"),
     (Broken::PaceDeletedEarly, "a rate, and a retry"),
 ];
 
@@ -192,10 +192,10 @@ const RESERVATIONS: &[Broken] = &[
     Broken::ReservationWithoutEnd,
     Broken::ClaimIgnored,
     Broken::WaiterNeverClaims,
-    Broken::AnyTurnServes,
-    Broken::TurnsOverlap,
-    Broken::TurnEndsUnannounced,
-    Broken::TurnWithoutEnd,
+    Broken::AnyGrantServes,
+    Broken::GrantsOverlap,
+    Broken::GrantEndsUnannounced,
+    Broken::GrantWithoutEnd,
 ];
 
 /// Breaks each rule in turn. Calls `on_verdict` with each verdict, and returns all of them.
@@ -228,7 +228,7 @@ pub fn run(mut on_verdict: impl FnMut(&Verdict)) -> Vec<Verdict> {
         let case = case.expect("the list names a case");
         try_program(rule, by, &|| queue::explore(&case, STATES_MAX));
     }
-    for rule in &[Broken::ChildEndsWithoutMark, Broken::AwakeParentUnchecked] {
+    for rule in &[Broken::ChildEndsWithoutMarker, Broken::AwakeParentUnchecked] {
         try_program(rule, "a parent and its child", &|| children::explore(STATES_MAX));
     }
 

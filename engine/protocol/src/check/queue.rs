@@ -1,4 +1,4 @@
-//! The exhaustive tests of [queues](crate::queue). A few calls meet in one line, while engines give turns,
+//! The exhaustive tests of [queues](crate::queue). A few calls meet in one line, while engines admit waiters,
 //! and a person cancels a call or releases other limits. Each call adds one to a counter, without a
 //! transaction. The log is judged at the end of each path.
 
@@ -6,7 +6,7 @@ mod judge;
 
 use std::rc::Rc;
 
-use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Ticket};
+use halfmoon_wire::wait::line::{Line, LineMarker, Queuing, Ticket};
 use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{FunctionName, InstanceId, NodeId, RunId, SeqNum, Tag, tag};
 
@@ -45,7 +45,7 @@ enum Client {
     Sleeper,
     /// It enters as a waiter.
     Waiter,
-    /// The same, but it takes the time for another attempt once it has its turn.
+    /// The same, but it takes the time for another attempt once it is admitted.
     Retrier,
     /// It takes the call over, at any time after its Init.
     Heir,
@@ -60,7 +60,7 @@ pub(crate) struct Case {
     at_once: usize,
     /// Whether a call may start only once in each tick of the clock.
     has_rate: bool,
-    /// The number of engines that give turns.
+    /// The number of engines that admit waiters.
     engines: usize,
     /// Whether the clock of an engine is ahead once.
     has_fast_clock: bool,
@@ -123,7 +123,7 @@ fn make_stage(case: &Rc<Case>) -> Stage {
             let engine = Engine { case: &case, mock: &mock };
             let done = match work {
                 Work::Attempt(call, client) => engine.attempt(call, client).await,
-                Work::GiveTurns => engine.give_turns().await,
+                Work::Admit => engine.admit_all().await,
                 Work::Cancel => engine.cancel(root_id(0)).await,
                 Work::Release => engine.append(tag::registry()).await,
             };
@@ -136,7 +136,7 @@ fn make_stage(case: &Rc<Case>) -> Stage {
     for (call, clients) in case.calls.iter().enumerate() {
         clients.iter().for_each(|client| spawn(Work::Attempt(call, *client)));
     }
-    (0..case.engines).for_each(|_| spawn(Work::GiveTurns));
+    (0..case.engines).for_each(|_| spawn(Work::Admit));
     case.is_cancelled.then(|| spawn(Work::Cancel));
     case.has_release.then(|| spawn(Work::Release));
     stage
@@ -146,7 +146,7 @@ fn make_stage(case: &Rc<Case>) -> Stage {
 #[derive(Clone, Copy, Debug)]
 enum Work {
     Attempt(usize, Client),
-    GiveTurns,
+    Admit,
     Cancel,
     Release,
 }
@@ -186,13 +186,13 @@ impl Engine<'_> {
             Holder | Reader | Sleeper | Waiter | Retrier => mock.start(When::AtTail).await.0,
         };
         let view = self.view(cursor);
-        let mut has_turn = matches!(client, Holder | Reader | Sleeper)
+        let mut is_admitted = matches!(client, Holder | Reader | Sleeper)
             && view.lines.has_room(LINE, self.case.limits(&view).at_once)
             && !queue::may_have_sleepers(mock, LINE, cursor).await?;
 
         let (mut is_cancelled, seed) = (false, Some(Seed::default()));
         for _ in 0..ROUNDS_MAX {
-            let request = (client != Heir).then(|| request(std::mem::take(&mut has_turn)));
+            let request = (client != Heir).then(|| request(std::mem::take(&mut is_admitted)));
             let attempted = async {
                 let ending =
                     match root::start(mock.clone(), Start { root, cursor, seed, request }).await? {
@@ -255,25 +255,26 @@ impl Engine<'_> {
         Ok(())
     }
 
-    /// Clears the marks of the line, and lets time pass if none is due.
-    async fn give_turns(&self) -> Done<()> {
+    /// Clears the markers of the line, and lets time pass if none is due.
+    async fn admit_all(&self) -> Done<()> {
         let mut is_ahead = self.case.has_fast_clock;
         for _ in 0..ROUNDS_MAX {
-            let at = self.mock.until(World::has_line_mark, InstanceId(0)).await;
+            let at = self.mock.until(World::has_line_marker, InstanceId(0)).await;
             let mut view = self.view(at);
-            let marks: Vec<_> = view.table.iter().filter_map(|key| LineMark::parse(key)).collect();
-            let is_fast = marks[0].at_ns > view.now_ns && std::mem::take(&mut is_ahead);
+            let markers: Vec<_> =
+                view.table.iter().filter_map(|key| LineMarker::parse(key)).collect();
+            let is_fast = markers[0].at_ns > view.now_ns && std::mem::take(&mut is_ahead);
             let now_ns = view.now_ns + if is_fast { TICK_NS } else { 0 };
-            if marks[0].at_ns > now_ns {
+            if markers[0].at_ns > now_ns {
                 self.append(CLOCK).await?;
                 continue;
             }
 
             let limits = self.case.limits(&view);
             let sight = Sight { at, now_ns, limits, head: &view.head(limits.at_once) };
-            Box::pin(queue::clear_mark(self.mock, marks[0], &sight, |_| {})).await?;
+            Box::pin(queue::clear_marker(self.mock, markers[0], &sight, |_| {})).await?;
         }
-        self.mock.violated("the line keeps its marks".to_owned());
+        self.mock.violated("the line keeps its markers".to_owned());
         Ok(())
     }
 
@@ -294,8 +295,8 @@ impl Engine<'_> {
     }
 }
 
-pub(super) fn request(has_turn: bool) -> Request<TestValue> {
-    let ticket = Some(Ticket { has_turn, ..Ticket::new(LINE) });
+pub(super) fn request(is_admitted: bool) -> Request<TestValue> {
+    let ticket = Some(Ticket { is_admitted, ..Ticket::new(LINE) });
     Request {
         function: FunctionName::recorded("f"),
         version: [0; 32],

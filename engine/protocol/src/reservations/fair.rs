@@ -14,7 +14,7 @@ use super::{
 use crate::Object;
 
 /// After this many runs that it has lost to other engines in spite of a reservation, a transaction asks for a
-/// turn. With two engines, three of four transactions need none.
+/// grant. With two engines, three of four transactions need none.
 const LOSSES_MAX: u32 = 2;
 /// It asks after the first one if others wait behind it, or if its body takes longer than this, in ns.
 /// Running the body again would cost far more than the claim.
@@ -87,10 +87,10 @@ pub struct FairReservation<S: ReservationIo> {
     /// Whether a further attempt should get that place.
     is_unfinished: bool,
     run: Run,
-    /// How many runs were lost to other engines in spite of a reservation, since the last turn.
+    /// How many runs were lost to other engines in spite of a reservation, since the last grant.
     losses: u32,
-    /// Whether one was lost in a turn (Q7).
-    has_lost_in_turn: bool,
+    /// Whether one was lost in a grant (Q7).
+    has_lost_in_grant: bool,
 }
 
 /// A run of the body.
@@ -98,8 +98,8 @@ pub struct FairReservation<S: ReservationIo> {
 struct Run {
     /// When it began. Each wait moves this time forward, so waits do not count towards the run.
     begun_ns: u64,
-    /// Set if it began with a reservation: whether that was in a turn, and the records of other engines until
-    /// then.
+    /// Set if it began with a reservation: whether that was in a grant, and the records of other engines
+    /// until then.
     reserved: Option<(bool, u64)>,
 }
 
@@ -115,7 +115,7 @@ impl<S: ReservationIo> FairReservation<S> {
             is_unfinished: false,
             run,
             losses: 0,
-            has_lost_in_turn: false,
+            has_lost_in_grant: false,
         }
     }
 
@@ -156,27 +156,27 @@ impl<S: ReservationIo> FairReservation<S> {
         let mut request = Request {
             objects: tags,
             duration_ns: RESERVATION_MIN_NS.saturating_add(place.longest_ns.saturating_mul(2)),
-            needs_turn: false,
+            needs_grant: false,
         };
         if self.losses > 0 {
             let has_others = request
                 .objects
                 .iter()
                 .any(|(it, access)| self.all.borrow().demand(it, access).0 > 0);
-            request.needs_turn =
+            request.needs_grant =
                 self.losses >= LOSSES_MAX || has_others || place.longest_ns >= SLOW_NS;
-            self.losses *= u32::from(!request.needs_turn);
+            self.losses *= u32::from(!request.needs_grant);
         }
-        let is_granted = self.change(|all, now_ns| {
+        let is_held = self.change(|all, now_ns| {
             all.request(place.arrival, request, now_ns);
             all.poll(place.arrival, now_ns, Waker::noop()).is_ready()
         });
 
         let demand =
             |(object, access): &(&Object, _)| self.all.borrow().demand(object.tag(), *access);
-        if let Some((object, access)) = objects.filter(|_| !is_granted).max_by_key(demand) {
+        if let Some((object, access)) = objects.filter(|_| !is_held).max_by_key(demand) {
             let line = self.all.borrow().line(object.tag(), access).filter(|_| earlier.is_none());
-            self.wait_until_granted(place, &self.io.pause(object, line)).await?;
+            self.wait_until_held(place, &self.io.pause(object, line)).await?;
             self.run.begun_ns += self.io.now_ns().saturating_sub(since_ns);
         }
         Ok(())
@@ -184,14 +184,14 @@ impl<S: ReservationIo> FairReservation<S> {
 
     /// Waits until this transaction has its reservation. A holder may hang, so this also wakes up when the
     /// next reservation expires.
-    async fn wait_until_granted(&self, place: Place, pause: &S::Pause) -> Result<(), S::Error> {
+    async fn wait_until_held(&self, place: Place, pause: &S::Pause) -> Result<(), S::Error> {
         loop {
             self.io.check_pause(pause, place.longest_ns)?;
             let (now_ns, next_end_ns) = (self.io.now_ns(), self.all.borrow().next_end_ns());
             let wake_ns = next_end_ns.unwrap_or(u64::MAX);
             let wake_ns = wake_ns.clamp(now_ns + CHECK_EVERY_MIN_NS, now_ns + RESERVATION_MIN_NS);
             let mut sleep = pin!(self.io.sleep_until(wake_ns));
-            let is_granted = std::future::poll_fn(|context| {
+            let is_held = std::future::poll_fn(|context| {
                 if self
                     .change(|all, now_ns| all.poll(place.arrival, now_ns, context.waker()))
                     .is_ready()
@@ -201,7 +201,7 @@ impl<S: ReservationIo> FairReservation<S> {
                 sleep.as_mut().poll(context).map(|()| false)
             });
 
-            if is_granted.await {
+            if is_held.await {
                 return Ok(());
             }
         }
@@ -219,8 +219,7 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
 
     fn begin_run(&mut self) {
         let all = self.all.borrow();
-        let reserved =
-            all.granted(self.arrival()).map(|it| (it.turn.is_some(), all.foreign_records));
+        let reserved = all.held(self.arrival()).map(|it| (it.grant.is_some(), all.foreign_records));
         self.run = Run { begun_ns: self.io.now_ns(), reserved };
     }
 
@@ -229,11 +228,11 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
     }
 
     fn is_held(&self) -> bool {
-        self.all.borrow().granted(self.arrival()).is_some()
+        self.all.borrow().held(self.arrival()).is_some()
     }
 
     fn is_awaited(&self) -> bool {
-        !self.has_lost_in_turn && self.all.borrow().is_awaited(self.arrival())
+        !self.has_lost_in_grant && self.all.borrow().is_awaited(self.arrival())
     }
 
     async fn reserve<'a>(
@@ -252,23 +251,23 @@ impl<S: ReservationIo> Reservation for FairReservation<S> {
     }
 
     fn hand_on(&mut self) {
-        if !self.has_lost_in_turn {
+        if !self.has_lost_in_grant {
             self.give_up();
         }
     }
 
     fn lose(&mut self) -> bool {
         let (is_held, all) = (self.is_held(), self.all.borrow());
-        let Some((was_in_turn, _)) =
+        let Some((was_in_grant, _)) =
             self.run.reserved.filter(|(_, before)| *before < all.foreign_records)
         else {
             return !is_held;
         };
-        // A member may lose to a commit that was under way when its turn began. It then runs once more in
-        // that turn.
-        let is_in_turn = all.granted(self.arrival()).is_some_and(|ticket| ticket.turn.is_some());
-        self.losses += u32::from(!is_in_turn || self.has_lost_in_turn);
-        self.has_lost_in_turn |= was_in_turn;
+        // A participant may lose to a commit that was under way when its grant began. It then runs once more
+        // in that grant.
+        let is_in_grant = all.held(self.arrival()).is_some_and(|ticket| ticket.grant.is_some());
+        self.losses += u32::from(!is_in_grant || self.has_lost_in_grant);
+        self.has_lost_in_grant |= was_in_grant;
         true
     }
 

@@ -80,11 +80,11 @@ impl Cluster {
     fn make(&mut self, next: Move) {
         match next {
             Move::Reserve(index) => {
-                let (engine, objects, needs_turn) = REQUESTS[index];
+                let (engine, objects, needs_grant) = REQUESTS[index];
                 let (all, arrival) = (&mut self.engines[engine], Arrival(index as u64));
                 let objects =
                     objects.iter().map(|(object, access)| (Tag(*object), *access)).collect();
-                let request = Request { objects, duration_ns: RESERVATION_MIN_NS, needs_turn };
+                let request = Request { objects, duration_ns: RESERVATION_MIN_NS, needs_grant };
                 match all.tickets.contains_key(&arrival) {
                     true => all.give_up(arrival, self.now_ns),
                     false => all.request(arrival, request, self.now_ns),
@@ -119,13 +119,13 @@ impl Cluster {
             return Some("a transaction waits for ever".to_owned());
         }
 
-        // Or each holder commits, and no time passes. Only time makes engines disagree on whose turn it is.
+        // Or each holder commits, and no time passes. Only time makes engines disagree on who has the grant.
         loop {
-            let is_granted = |index: &usize| self.granted(*index).is_some();
+            let is_held = |index: &usize| self.held(*index).is_some();
             if !self.log.is_empty() {
                 self.make(Move::Apply);
-            } else if let Some(holder) = (0..REQUESTS.len()).find(is_granted) {
-                if let Some(what) = self.flaw_of_turn(holder).filter(|_| self.now_ns == 0) {
+            } else if let Some(holder) = (0..REQUESTS.len()).find(is_held) {
+                if let Some(what) = self.flaw_of_grant(holder).filter(|_| self.now_ns == 0) {
                     return Some(what.to_owned());
                 }
                 self.make(Move::Reserve(holder));
@@ -137,21 +137,21 @@ impl Cluster {
         }
     }
 
-    fn granted(&self, index: usize) -> Option<&Ticket> {
-        self.engines[REQUESTS[index].0].granted(Some(Arrival(index as u64)))
+    fn held(&self, index: usize) -> Option<&Ticket> {
+        self.engines[REQUESTS[index].0].held(Some(Arrival(index as u64)))
     }
 
-    /// A transaction that has lost before gets a turn. It is never that of another engine, too.
-    fn flaw_of_turn(&self, holder: usize) -> Option<&'static str> {
-        let ((engine, _, has_lost), ticket) = (REQUESTS[holder], self.granted(holder)?);
-        if has_lost && ticket.turn.is_none() {
-            return Some("a transaction gets no turn");
+    /// A transaction that has lost before gets a grant. It is never that of another engine, too.
+    fn flaw_of_grant(&self, holder: usize) -> Option<&'static str> {
+        let ((engine, _, has_lost), ticket) = (REQUESTS[holder], self.held(holder)?);
+        if has_lost && ticket.grant.is_none() {
+            return Some("a transaction gets no grant");
         }
         let others = (0..REQUESTS.len()).filter(|index| REQUESTS[*index].0 != engine);
-        let clashes = |other: &Ticket| other.turn.is_some() && clash(ticket, other);
+        let clashes = |other: &Ticket| other.grant.is_some() && clash(ticket, other);
         let is_shared =
-            others.filter(|it| REQUESTS[*it].2).filter_map(|it| self.granted(it)).any(clashes);
-        (has_lost && is_shared).then_some("two turns at once")
+            others.filter(|it| REQUESTS[*it].2).filter_map(|it| self.held(it)).any(clashes);
+        (has_lost && is_shared).then_some("two grants at once")
     }
 }
 
@@ -165,12 +165,12 @@ fn clash(one: &Ticket, other: &Ticket) -> bool {
 
 /// Returns what is wrong with the queues of an engine, if anything is.
 fn flaw(all: &Reservations) -> Option<String> {
-    let is_granted = |ticket: &Ticket| matches!(ticket.state, State::Granted { .. });
+    let is_held = |ticket: &Ticket| matches!(ticket.state, State::Held { .. });
     for (arrival, ticket) in &all.tickets {
         let others = || all.tickets.iter().filter(|(other, _)| *other != arrival);
         // Whether another transaction has reserved an object that this one must not have at the same time.
-        let clashes = |other: &Ticket| is_granted(other) && clash(ticket, other);
-        if is_granted(ticket) && others().any(|(_, other)| clashes(other)) {
+        let clashes = |other: &Ticket| is_held(other) && clash(ticket, other);
+        if is_held(ticket) && others().any(|(_, other)| clashes(other)) {
             return Some("two transactions have reserved the same object".to_owned());
         }
 
@@ -183,12 +183,14 @@ fn flaw(all: &Reservations) -> Option<String> {
             State::Queued => !others().any(is_before),
             State::BehindClaim => {
                 let is_claimed = |(object, access)| {
-                    all.claims
-                        .clash_with(object, if ticket.request.needs_turn { Change } else { access })
+                    all.claims.clash_with(
+                        object,
+                        if ticket.request.needs_grant { Change } else { access },
+                    )
                 };
                 !ticket.request.objects.iter().any(is_claimed)
             }
-            State::Granted { .. } => false,
+            State::Held { .. } => false,
         };
         if waits_in_vain {
             return Some("a transaction waits, although nothing is in its way".to_owned());

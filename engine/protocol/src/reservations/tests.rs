@@ -88,7 +88,7 @@ impl StillEngine {
         applied
     }
 
-    /// A transaction that has lost twice to another engine, and waits for a turn.
+    /// A transaction that has lost twice to another engine, and waits for a grant.
     fn loser(&self) -> Transaction {
         let mut loser = self.transaction();
         while reserve(&mut loser, b"a") {
@@ -173,7 +173,7 @@ fn a_new_attempt_keeps_the_place_of_its_transaction() {
 }
 
 #[test]
-fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
+fn engines_get_grants_and_a_grant_serves_those_who_wait_when_it_begins() {
     let (one, other) = (StillEngine::new(1), StillEngine::new(2));
     let (mut loser, mut in_time, mut late) = (one.loser(), one.transaction(), one.transaction());
     assert!(!reserve(&mut in_time, b"ab"));
@@ -197,7 +197,7 @@ fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
 }
 
 #[test]
-fn a_member_that_has_lost_keeps_its_turn_until_it_has_committed() {
+fn a_participant_that_has_lost_keeps_its_grant_until_it_has_committed() {
     let engine = StillEngine::new(1);
     let mut loser = engine.loser();
     exchange(&[&engine]);
@@ -212,7 +212,7 @@ fn a_member_that_has_lost_keeps_its_turn_until_it_has_committed() {
 }
 
 #[test]
-fn the_turn_of_another_engine_lasts_while_that_commits() {
+fn the_grant_of_another_engine_lasts_while_that_commits() {
     let (dying, other) = (StillEngine::new(1), StillEngine::new(2));
     let (_loser, mut waiting) = (dying.loser(), other.transaction());
     exchange(&[&dying, &other]);
@@ -256,7 +256,7 @@ fn a_reader_that_comes_to_write_waits_for_the_other_readers() {
 }
 
 #[test]
-fn a_turn_holds_up_no_reader_of_what_it_only_reads() {
+fn a_grant_holds_up_no_reader_of_what_it_only_reads() {
     let (one, other) = (StillEngine::new(1), StillEngine::new(2));
     let mut loser = one.loser();
     assert!(!reserve(&mut loser, b"Ta"));

@@ -90,7 +90,7 @@ async fn prepare_writes<O: Ops>(
 ) -> ProtocolResult<Option<Writes>, O> {
     let waits = has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
     let is_hopeless = waits && run.is_first && has_rivals(attempt, frame);
-    if is_hopeless || waits && has_changed_in_turn(attempt, frame).await? {
+    if is_hopeless || waits && has_changed_in_grant(attempt, frame).await? {
         return Ok(None);
     }
     give_way(attempt, frame).await;
@@ -98,7 +98,7 @@ async fn prepare_writes<O: Ops>(
     let must_reserve = plan.has_puts() && frame.reads() > 0 && !waits; // T9
     if must_reserve
         && !halfmoon_wire::broken!(RivalsStore)
-        && has_changed_in_turn(attempt, frame).await?
+        && has_changed_in_grant(attempt, frame).await?
     {
         return Ok(None);
     }
@@ -190,7 +190,7 @@ fn has_rivals<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
 }
 
 /// Reserves the objects. Returns whether something that the body has read has changed by then.
-async fn has_changed_in_turn<O: Ops>(
+async fn has_changed_in_grant<O: Ops>(
     attempt: &mut Attempt<O>,
     frame: &Frame<O::Value>,
 ) -> ProtocolResult<bool, O> {

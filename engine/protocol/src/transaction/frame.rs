@@ -46,7 +46,7 @@ pub struct Frame<V> {
 struct Sums {
     /// The objects that were read from the log, including those that do not exist.
     reads: usize,
-    /// The buffered writes, with those of marks.
+    /// The buffered writes, with those of markers.
     writes: usize,
     tally: WriteTally,
     /// The bytes in memory: of whole values, of ranges, and of all else.
@@ -383,7 +383,7 @@ pub(crate) fn note_read<O: Ops>(
     Ok(())
 }
 
-/// Prepares for the write of a value with this length, unless a limit forbids that. Writes the mark of a
+/// Prepares for the write of a value with this length, unless a limit forbids that. Writes the marker of a
 /// watched object (V1 in [`crate::watch`]). `exists` says whether the object exists afterwards.
 pub(crate) fn admit_write<O: Ops>(
     attempt: &mut Attempt<O>,
@@ -414,7 +414,7 @@ pub(crate) fn admit_write<O: Ops>(
         (used.counted, used.written, used.is_for_feed) = (Some(counted), Some(exists), has_feed);
     });
     if table.watched {
-        frame.set_write(&wait::mark(object), Some(Whole::Held(attempt.ops.inline(&[]))));
+        frame.set_write(&wait::marker(object), Some(Whole::Held(attempt.ops.inline(&[]))));
     }
     Ok(())
 }

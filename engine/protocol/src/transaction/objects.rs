@@ -20,7 +20,7 @@ pub(super) struct Use<V> {
     pub(super) is_read: bool,
     /// The buffered write. `Some(None)`: the object is deleted.
     pub(super) write: Option<Option<Buffered<V>>>,
-    /// What its writes count in the [tally](halfmoon_wire::tally). A mark counts with its object.
+    /// What its writes count in the [tally](halfmoon_wire::tally). A marker counts with its object.
     pub(super) counted: Option<usize>,
     /// Whether its value stays in the record whenever it can, because a feed shows it.
     pub(super) is_for_feed: bool,

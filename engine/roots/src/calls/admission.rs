@@ -5,7 +5,7 @@
 //! | a new request | [`Admission::admit`] | it is refused |
 //! | a root that the log has given to this engine | [`Admission::next_queued`] | it waits, or is suspended |
 //! | a suspended root whose time has come | [`Admission::wakes`] | it stays suspended |
-//! | a root whose function is in a queue | [`Admission::lines`] | it waits for its turn |
+//! | a root whose function is in a queue | [`Admission::lines`] | it waits for admission |
 //! | the next attempt of a root | [`Admission::streaks`] | its pause is longer |
 //! | a client whose root waits for a worker | [`Admission::crowds`] | it is refused |
 //! | a client whose root waits for a busy object | [`Admission::busy_crowds`] | it is refused |

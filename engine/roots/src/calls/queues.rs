@@ -1,4 +1,4 @@
-//! Roots whose functions are in a queue: how they enter a line, get their turn, and keep to a rate. The rules
+//! Roots whose functions are in a queue: how they enter a line, are admitted, and keep to a rate. The rules
 //! are L1 to L6 in [`halfmoon_protocol::queue`].
 
 mod cycles;
@@ -16,7 +16,7 @@ use halfmoon_protocol::lines::Head;
 use halfmoon_protocol::queue::{self, Limits, RESERVE_AHEAD_NS, Reserved, Sight};
 use halfmoon_registry::{Function, Queue};
 use halfmoon_wire::payload::{self, Stored};
-use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Standing};
+use halfmoon_wire::wait::line::{Line, LineMarker, Queuing, Standing};
 use halfmoon_wire::{FunctionName, InstanceId, RecordRef, SeqNum, broken};
 
 use crate::base::ops::Halt;
@@ -34,11 +34,11 @@ const TRIES_MAX: u32 = 8;
 /// rate has as much to spare.
 const START_WITHIN_NS: u64 = 50_000_000;
 
-/// What an engine keeps for queues, besides their members.
+/// What an engine keeps for queues, besides their entrants.
 #[derive(Default)]
 pub(crate) struct Queues {
     doors: Doors,
-    /// When a member of each queue has last begun a run, in ns, by the hash of the queue.
+    /// When an entrant of each queue has last begun a run, in ns, by the hash of the queue.
     last_awake_ns: RefCell<BTreeMap<u64, u64>>,
     survey: RefCell<show::Survey>,
     /// The roots of this engine that have a time under a rate, and have not used it yet.
@@ -124,7 +124,7 @@ impl Queues {
 impl Backlog for Calls {
     fn has_calls(&self, queue: u64, since_ns: u64) -> bool {
         !self.sleepers.are_counted()
-            || self.sleepers.members().get(&queue).is_some_and(|members| *members != [0, 0])
+            || self.sleepers.entrants().get(&queue).is_some_and(|entrants| *entrants != [0, 0])
             || self.admission.borrow().lines.awake().any(|standing| standing.line.queue == queue)
             || self
                 .queues
@@ -198,19 +198,19 @@ pub(crate) async fn find_entry(calls: &Calls, line: Line, wait: Wait) -> Option<
     (!has_sleepers).then(|| Entry { at: look.at(), _door: door })
 }
 
-/// Notes that a member of a line is awake. A waiter may wait for a Finish that this engine holds back.
+/// Notes that an entrant of a line is awake. A waiter may wait for a Finish that this engine holds back.
 pub(crate) fn note_awake(calls: &Calls, standing: Standing) {
     let lines = &mut calls.admission.borrow_mut().lines;
     lines.note_awake(standing);
     calls.queues.last_awake_ns.borrow_mut().insert(standing.line.queue, calls.base.now_ns());
     let is_here = |root| calls.base.own_horizon(root).is_some();
     let first = lines.awake_in(standing.line).next();
-    if standing.member.is_waiter && first.is_some_and(|it| !it.is_waiter && is_here(it.root)) {
+    if standing.entrant.is_waiter && first.is_some_and(|it| !it.is_waiter && is_here(it.root)) {
         calls.base.log.hurry();
     }
 }
 
-/// Notes if the record with the Init of one of this engine's roots is a turn under a rate.
+/// Notes if the record with the Init of one of this engine's roots is an admission under a rate.
 pub(crate) fn note_if_paced(calls: &Calls, root: InstanceId, line: Line, record: RecordRef<'_>) {
     if has_rate(&calls.base, line)
         && let Ok(entry) = payload::Entry::decode(record.payload())
@@ -236,11 +236,11 @@ pub(crate) fn note_paid(calls: &Calls, root: InstanceId, there_ns: u64) {
 pub(crate) fn is_awaited(calls: &Calls, root: InstanceId) -> bool {
     let lines = &calls.admission.borrow().lines;
     lines.of(root).is_some_and(|Standing { line, .. }| {
-        calls.queues.doors.is_awaited(line) || lines.awake_in(line).any(|member| member.is_waiter)
+        calls.queues.doors.is_awaited(line) || lines.awake_in(line).any(|entrant| entrant.is_waiter)
     })
 }
 
-/// The first `count` members of a line, as they are when this returns.
+/// The first `count` entrants of a line, as they are when this returns.
 async fn head(calls: &Calls, line: Line, count: usize) -> Result<Head, Halt> {
     loop {
         let known = calls.admission.borrow().lines.head(line, count);
@@ -253,21 +253,26 @@ async fn head(calls: &Calls, line: Line, count: usize) -> Result<Head, Halt> {
     }
 }
 
-/// Gives the turns that are due in the line of a mark, and then deletes the mark (L5).
-pub(crate) async fn clear_mark(calls: &Calls, mark: LineMark) -> Result<(), Halt> {
-    let (base, limits) = (&calls.base, limits(&calls.base, mark.line));
-    let head = head(calls, mark.line, limits.at_once).await?;
-    if head.members.iter().any(|(member, _)| member.is_waiter && calls.holds_back(member.number)) {
+/// Makes the admissions that are due in the line of a marker, and then deletes the marker (L5).
+pub(crate) async fn clear_marker(calls: &Calls, marker: LineMarker) -> Result<(), Halt> {
+    let (base, limits) = (&calls.base, limits(&calls.base, marker.line));
+    let head = head(calls, marker.line, limits.at_once).await?;
+    if head
+        .entrants
+        .iter()
+        .any(|(entrant, _)| entrant.is_waiter && calls.holds_back(entrant.number))
+    {
         return Ok(());
     }
-    // A release may have come while the keys were listed. The mark then stays.
-    let now_ns = calls.time_for_turns_ns().filter(|_| self::limits(base, mark.line) == limits);
+    // A release may have come while the keys were listed. The marker then stays.
+    let now_ns =
+        calls.time_for_admissions_ns().filter(|_| self::limits(base, marker.line) == limits);
     let (look, Some(now_ns)) = (Look::new(base), now_ns) else { return Ok(()) };
 
     let sight = Sight { at: look.at(), now_ns, limits, head: &head };
     let prepare = |image: &mut _| sleepers::take_deployed_version(base, image, look.at());
-    let turns = queue::clear_mark(&look.ops, mark, &sight, prepare).await?;
-    base.metrics.wakes_total.fetch_add(turns as u64, Ordering::Relaxed);
+    let admissions = queue::clear_marker(&look.ops, marker, &sight, prepare).await?;
+    base.metrics.wakes_total.fetch_add(admissions as u64, Ordering::Relaxed);
     Ok(())
 }
 
@@ -306,7 +311,7 @@ async fn keep_to_rate(
     };
     // The holders spread over the next starts, and each comes just before a waiter would.
     let head = head(calls, line, at_once).await?;
-    let holders = head.members.iter().filter(|(member, _)| !member.is_waiter).count();
+    let holders = head.entrants.iter().filter(|(entrant, _)| !entrant.is_waiter).count();
     let starts = (base.random.draw() % holders.max(1) as u128) as u64;
     Ok(Some(next_ns.saturating_add(starts.saturating_mul(interval_ns))))
 }

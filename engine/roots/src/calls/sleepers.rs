@@ -89,17 +89,17 @@ impl Sleepers {
                 Some(
                     &(wait::CHILD
                         | wait::DUE
-                        | wait::MARK
+                        | wait::MARKER
                         | wait::READY
                         | wait::WATCH
-                        | wait::LINE_MARK
+                        | wait::LINE_MARKER
                         | wait::STANDING)
                 )
             ) {
                 continue;
             }
             self.keys.note(key, exists, record.seq());
-            let is_watched = |mark: &[u8]| self.census.borrow().may_be_watched(mark);
+            let is_watched = |marker: &[u8]| self.census.borrow().may_be_watched(marker);
             self.pages.borrow_mut().note_all(key, exists, (is_own, written_ns), is_watched);
             self.census.borrow_mut().note(base, key, exists);
             admission.lines.note_write(key, exists);
@@ -135,8 +135,8 @@ impl Sleepers {
     }
 
     /// How many holders and how many waiters are suspended, by the hash of their queue.
-    pub(crate) fn members(&self) -> BTreeMap<u64, [u64; 2]> {
-        self.census.borrow().members.clone()
+    pub(crate) fn entrants(&self) -> BTreeMap<u64, [u64; 2]> {
+        self.census.borrow().entrants.clone()
     }
 
     /// Since when the oldest waiter of a function has been in its line, by the sequencer's clock.

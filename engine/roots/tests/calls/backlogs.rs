@@ -43,14 +43,14 @@ fn the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine() {
     engine.trim_once_suspended();
 
     engine.resolve("promises", b"");
-    let is_mark = |key: &Vec<u8>| key[0] == halfmoon_wire::wait::MARK;
-    // The engine has a mark for two virtual seconds at most. It needs no worker to delete it.
+    let is_marker = |key: &Vec<u8>| key[0] == halfmoon_wire::wait::MARKER;
+    // The engine has a marker for two virtual seconds at most. It needs no worker to delete it.
     for _ in 0..20 {
-        if engine.wait_keys().iter().any(is_mark) {
+        if engine.wait_keys().iter().any(is_marker) {
             engine.rounds(100);
         }
     }
-    assert!(!engine.wait_keys().iter().any(is_mark), "the mark waits for the backlog");
+    assert!(!engine.wait_keys().iter().any(is_marker), "the marker waits for the backlog");
     idle.into_iter().for_each(|id| assert_eq!(engine.end_of(id), returns("")));
     assert!(engine.ready_roots() > 0);
 
@@ -70,5 +70,5 @@ fn the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine() {
 #[test]
 fn each_planted_bug_is_found() {
     let test = the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine;
-    assert_found(&[("MarkWaitsForRoom", test)]);
+    assert_found(&[("MarkerWaitsForRoom", test)]);
 }

@@ -258,7 +258,7 @@ fn the_status_names_a_function_while_one_of_its_calls_keeps_losing() {
     };
     let answer = engine.invoke(unkeyed("loser", b""));
 
-    // These writes heed no turn.
+    // These writes heed no grant.
     let object =
         Object { table: names::table(DEFAULT_NAMESPACE, "counters").into(), key: (*b"k").into() };
     for (lost, gate) in (0..LOSSES).zip(&gates) {

@@ -140,10 +140,10 @@ fn a_root_waits_for_its_promise_without_the_log_and_without_its_engine() {
     assert_eq!(returned(&engine.answer(caller)), Some(&b"paid"[..]));
     assert_eq!(engine.counted(|m| &m.suspended_waiting), 0);
 
-    // If the mark were deleted before the Wake, a crash in between would leave the root asleep.
+    // If the marker were deleted before the Wake, a crash in between would leave the root asleep.
     let unmarks =
         |entry: &Entry| matches!(&entry.body, Body::Change { writes } if writes.len() == 1);
-    engine.until("the end of the mark", |engine| engine.entries().iter().any(unmarks));
+    engine.until("the end of the marker", |engine| engine.entries().iter().any(unmarks));
     assert!(
         engine
             .entries()
@@ -354,7 +354,7 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
 }
 
 #[test]
-fn the_marks_that_nobody_watches_are_deleted_together() {
+fn the_markers_that_nobody_watches_are_deleted_together() {
     let charge = Function::new("f", |ctx, _| {
         ctx.transaction(|txn| (0..20).try_for_each(|key| txn.write("promises", [key], "1")))?;
         Ok(Vec::new())
@@ -370,7 +370,7 @@ fn the_marks_that_nobody_watches_are_deleted_together() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        ("EachMarkUrgent", the_marks_that_nobody_watches_are_deleted_together),
+        ("EachMarkerUrgent", the_markers_that_nobody_watches_are_deleted_together),
         (
             "HeirSuspends",
             a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full,

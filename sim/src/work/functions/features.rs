@@ -239,7 +239,10 @@ impl Client {
         let _closed = Rc::clone(&self.work.gate);
         for root in roots {
             self.resolve(root).await;
-            if self.wait_until(|work| !work.ledger.borrow().waits().has_mark(root)).await.is_none()
+            if self
+                .wait_until(|work| !work.ledger.borrow().waits().has_marker(root))
+                .await
+                .is_none()
             {
                 self.work.report(MARK_GOES, format!("the promise of {root} keeps its mark"));
             }

@@ -229,8 +229,8 @@ impl Collecting {
     /// values were stored, so it deletes none of them before its next welcome.
     fn note_copied(&mut self) {
         self.tail = None;
-        // Notes in the state store mark the binaries that may be deleted. The nodes that this one has copied
-        // from may no longer have all of those notes. So the search begins again.
+        // Reminders in the state store mark the binaries that may be deleted. The nodes that this one has
+        // copied from may no longer have all of those reminders. So the search begins again.
         self.last_swept = Arc::from([]);
     }
 

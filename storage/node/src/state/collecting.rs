@@ -17,7 +17,7 @@ use crate::state::entry::Put;
 
 /// What the state store notes for garbage collection.
 #[derive(Default)]
-pub(super) struct GarbageNotes {
+pub(super) struct GarbageState {
     /// Whether the database is working on a task.
     pub(super) is_busy: bool,
     /// The result of the last task, until the role takes it.
@@ -40,12 +40,12 @@ pub(super) struct GarbageNotes {
     /// Results have expired up to this time, by the records that were folded last,
     /// in ns since 1970.
     pub(super) expired_upto_ns: u64,
-    /// The stamp for the notes of results (F5 in `halfmoon-fold`).
+    /// The stamp for the reminders of results (F5 in `halfmoon-fold`).
     stamp: u64,
 }
 
-impl GarbageNotes {
-    /// The notes of a node that has just read its state log back, and has folded the log up to `folded`.
+impl GarbageState {
+    /// The state of a node that has just read its state log back, and has folded the log up to `folded`.
     pub(super) fn new(state_log: &Log, folded: SeqNum) -> Self {
         // The id of a log is random, and each start adds a batch. So no other node or start has this pair.
         let start = [state_log.config().id.0, state_log.durable().number];
@@ -150,18 +150,19 @@ impl<F: Clone> State<F> {
     /// Writes a copied value, under the same rules as any other write. The value is durable once the state
     /// log is durable up to the returned entry.
     pub(crate) fn put_copied(&mut self, put: Put) -> u64 {
-        // The result may replace one whose note has the stamp.
-        let is_about_result = Kind::Result.matches(&put.key) || Kind::ExpiryNote.matches(&put.key);
+        // The result may replace one whose reminder has the stamp.
+        let is_about_result =
+            Kind::Result.matches(&put.key) || Kind::ExpiryReminder.matches(&put.key);
         if is_about_result && !broken!(StampTrustedAfterCopy) {
             self.garbage.stamp = self.garbage.stamp.wrapping_add(1);
         }
 
-        // The sources may delete a result and its note before the copy reaches the notes.
+        // The sources may delete a result and its reminder before the copy reaches the reminders.
         if Kind::Result.matches(&put.key)
             && lapses_at(&put.key, &put.value).is_none()
             && let Some(expiry_ns) = expiry_ns(&put.value)
         {
-            let key = key::note(Kind::ExpiryNote, expiry_ns, &put.key);
+            let key = key::reminder(Kind::ExpiryReminder, expiry_ns, &put.key);
             self.put(Put::new(key, Arc::from([])));
         }
 

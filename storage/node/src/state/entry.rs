@@ -144,8 +144,8 @@ pub(crate) enum StateEntry<'a> {
         total: u64,
         bytes: &'a [u8],
     },
-    /// A note of garbage collection.
-    Note,
+    /// A reminder of garbage collection.
+    Reminder,
 }
 
 impl<'a> StateEntry<'a> {
@@ -162,8 +162,8 @@ impl<'a> StateEntry<'a> {
             let root = key::root_of(key)?;
             return Some(Self::Result { root, past: KeptRoot::decode(stored).ok()? });
         }
-        if Kind::NOTES.iter().any(|kind| kind.matches(key)) {
-            return key::parse_note(key).map(|_| Self::Note);
+        if Kind::REMINDERS.iter().any(|kind| kind.matches(key)) {
+            return key::parse_reminder(key).map(|_| Self::Reminder);
         }
 
         let (object, id) = key::parse_object(key)?;

@@ -60,8 +60,8 @@ pub(super) fn parse_put(
         }
         StateRequest::ForgetCell { object, rank } => {
             let tombstone = cell_head(rank, false);
-            let note = key::tombstone_note(tombstone_round, &key::cell(object), &tombstone);
-            (note, Arc::from([]))
+            let reminder = key::tombstone_reminder(tombstone_round, &key::cell(object), &tombstone);
+            (reminder, Arc::from([]))
         }
         StateRequest::PutValue { object, id, value, .. } => {
             (key::value(object, id), take_value(&[], lane, value, lanes)?)

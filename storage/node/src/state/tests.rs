@@ -465,7 +465,7 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
     let mut fixture = Fixture::new();
     let stamp_at_start = |log: &Log| {
         let mut state = Fixture::new().state;
-        state.garbage = GarbageNotes::new(log, SeqNum::ZERO);
+        state.garbage = GarbageState::new(log, SeqNum::ZERO);
         state.stamp()
     };
     let config = LogConfig { id: LogId(2), ..*fixture.state.log.config() };
@@ -478,7 +478,7 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
     stamps.push(stamp_at_start(&fixture.state.log));
 
     let result = key::result(halfmoon_wire::InstanceId(1));
-    for key in [key::note(key::Kind::ExpiryNote, 1, &result), result] {
+    for key in [key::reminder(key::Kind::ExpiryReminder, 1, &result), result] {
         let (rule, value) = (PutRule::of(&key), Arc::from([]));
         fixture.state.put_copied(Put { rule, ..Put::new(key, value) });
         stamps.push(fixture.state.stamp());

@@ -213,10 +213,10 @@ impl<F: Clone> State<F> {
         }
         let Some(removed) = self.overlay.remove(&put.key) else { return };
 
-        // The notes of garbage collection are never read through the cache. A base is cached only once it is
-        // read.
+        // The reminders of garbage collection are never read through the cache. A base is cached only once it
+        // is read.
         let is_worth_caching =
-            !Kind::Base.matches(&put.key) && !Kind::TombstoneNote.matches(&put.key);
+            !Kind::Base.matches(&put.key) && !Kind::TombstoneReminder.matches(&put.key);
         if removed.is_newest && is_worth_caching {
             let insert = if put.is_large() { Cache::insert_briefly } else { Cache::insert };
             insert(&mut self.cache, put.key, removed.value);

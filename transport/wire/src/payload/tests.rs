@@ -17,7 +17,7 @@ use crate::{
 };
 
 const TICKET: Ticket =
-    Ticket { line: Line { queue: 17, key: 18 }, number: Some(SeqNum(19)), has_turn: true };
+    Ticket { line: Line { queue: 17, key: 18 }, number: Some(SeqNum(19)), is_admitted: true };
 
 fn object() -> Object {
     Object { table: "shop/hotels".into(), key: [0, 1, 2].into() }

@@ -58,14 +58,14 @@ pub enum Rest {
         /// The time of the start.
         at_ns: u64,
     },
-    /// The root waits for its turn, behind many others of its function.
+    /// The root waits for admission, behind many others of its function.
     Queued {
         /// The time at which the root was suspended.
         since_ns: u64,
     },
     /// The root has ended. This is only in the image of a [failure](super::failure).
     Failed,
-    /// The function has not begun, because the root waits for its turn in a [line](super::line).
+    /// The function has not begun, because the root waits for admission in a [line](super::line).
     InLine {
         /// The time at which the root has entered the line.
         since_ns: u64,
@@ -202,7 +202,7 @@ impl Image {
 
 impl Rest {
     /// Whether the root with this Init runs what is deployed when it is woken, because its function has not
-    /// begun. A child is a part of its parent's call, so its turn changes nothing.
+    /// begun. A child is a part of its parent's call, so its admission changes nothing.
     #[must_use]
     pub const fn takes_new_version(&self, init: &Init) -> bool {
         let is_child = matches!(init.launch, Launch::ChildOf(_));

@@ -1,14 +1,14 @@
-//! *Lines*. A line is a queue with one key. Its *members* are the roots that have entered it, and have not
-//! ended. A member is a *holder* once it has its turn, and a *waiter* before that.
+//! *Lines*. A line is a queue with one key. Its *entrants* are the roots that have entered it, and have not
+//! ended. An entrant is a *holder* once it is admitted, and a *waiter* before that.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::{LINE, LINE_MARK, PACE, STANDING, object};
+use super::{LINE, LINE_MARKER, PACE, STANDING, object};
 use crate::limits::{KEY_MAX_BYTES, QUEUES_ABOVE_MAX};
 use crate::payload::{FUNCTION_NAME_MAX_BYTES, Object};
 use crate::{DecodeError, FunctionName, InstanceId, Reader, SeqNum, Tag, Writer, tag};
 
-/// The marks of a line from so many positions in a row have one key.
+/// The markers of a line from so many positions in a row have one key.
 const POSITIONS_OF_BATCH: u64 = 4096;
 
 /// A queue with one key.
@@ -28,7 +28,7 @@ pub struct Ticket {
     /// The position at which the root has entered the line. `None`: it enters with this Init.
     pub number: Option<SeqNum>,
     /// Whether the root is a holder.
-    pub has_turn: bool,
+    pub is_admitted: bool,
 }
 
 /// What an Init says about queues.
@@ -42,10 +42,10 @@ pub struct Queuing {
     pub above: Vec<(Line, FunctionName)>,
 }
 
-/// A member of a line. Holders sort first, and then the waiters in the order of their entry.
+/// An entrant of a line. Holders sort first, and then the waiters in the order of their entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Member {
-    /// Whether the root waits for its turn.
+pub struct Entrant {
+    /// Whether the root waits for admission.
     pub is_waiter: bool,
     /// The position at which it has entered.
     pub number: SeqNum,
@@ -53,21 +53,21 @@ pub struct Member {
     pub root: InstanceId,
 }
 
-/// The key that stands for a member of a line while it is suspended.
+/// The key that stands for an entrant of a line while it is suspended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Standing {
     /// The line.
     pub line: Line,
-    /// The member.
-    pub member: Member,
+    /// The entrant.
+    pub entrant: Entrant,
 }
 
-/// The key that says that an engine has to look at a line, because a waiter may get its turn.
+/// The key that says that an engine has to look at a line, because a waiter may be admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LineMark {
+pub struct LineMarker {
     /// When to look, by the sequencer's clock, in ns since 1970. 0: at once.
     pub at_ns: u64,
-    /// Sorts the marks without a time by their age, so that busy lines keep no other one waiting.
+    /// Sorts the markers without a time by their age, so that busy lines keep no other one waiting.
     batch: u64,
     /// The line.
     pub line: Line,
@@ -92,7 +92,7 @@ impl Line {
         tag::line(&self.prefix(LINE))
     }
 
-    /// The object that exists while a member is suspended, and a little longer.
+    /// The object that exists while an entrant is suspended, and a little longer.
     #[must_use]
     pub fn object(self) -> Object {
         object(self.prefix(LINE))
@@ -110,7 +110,7 @@ impl Line {
         object(self.prefix(PACE))
     }
 
-    /// The bytes with which the keys of all suspended members begin.
+    /// The bytes with which the keys of all suspended entrants begin.
     #[must_use]
     pub fn standings(self) -> Vec<u8> {
         self.prefix(STANDING)
@@ -139,22 +139,22 @@ impl Ticket {
     /// The ticket with which a root enters a line as a waiter.
     #[must_use]
     pub const fn new(line: Line) -> Self {
-        Self { line, number: None, has_turn: false }
+        Self { line, number: None, is_admitted: false }
     }
 
     /// The standing of the root with this ticket, whose Init is at the position `init`.
     #[must_use]
     pub fn standing(self, root: InstanceId, init: SeqNum) -> Standing {
-        let (is_waiter, number) = (!self.has_turn, self.number.unwrap_or(init));
-        Standing { line: self.line, member: Member { is_waiter, number, root } }
+        let (is_waiter, number) = (!self.is_admitted, self.number.unwrap_or(init));
+        Standing { line: self.line, entrant: Entrant { is_waiter, number, root } }
     }
 }
 
 impl Queuing {
     pub(crate) fn encode(&self, out: &mut Writer<'_>) {
-        out.option(self.ticket, |out, Ticket { line, number, has_turn }| {
+        out.option(self.ticket, |out, Ticket { line, number, is_admitted }| {
             line.encode(out);
-            out.u8(u8::from(has_turn)).option(number, |out, number| {
+            out.u8(u8::from(is_admitted)).option(number, |out, number| {
                 out.seq(number);
             });
         });
@@ -167,8 +167,8 @@ impl Queuing {
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let ticket = reader.option(|reader| {
-            let (line, has_turn) = (Line::decode(reader)?, reader.flag()?);
-            Ok(Ticket { line, has_turn, number: reader.option(Reader::seq)? })
+            let (line, is_admitted) = (Line::decode(reader)?, reader.flag()?);
+            Ok(Ticket { line, is_admitted, number: reader.option(Reader::seq)? })
         })?;
         let key = reader.copied(KEY_MAX_BYTES)?;
 
@@ -186,7 +186,7 @@ impl Standing {
     /// The key.
     #[must_use]
     pub fn key(self) -> Vec<u8> {
-        let Member { is_waiter, number, root } = self.member;
+        let Entrant { is_waiter, number, root } = self.entrant;
         let (number, root) = (number.0.to_be_bytes(), root.0.to_be_bytes());
         [&self.line.standings()[..], &[u8::from(is_waiter)], &number, &root].concat()
     }
@@ -197,23 +197,23 @@ impl Standing {
         let (line, rest) = Line::split(key.strip_prefix(&[STANDING])?)?;
         let (is_waiter, rest) = rest.split_first()?;
         let (number, root) = rest.split_first_chunk()?;
-        let member = Member {
+        let entrant = Entrant {
             is_waiter: *is_waiter != 0,
             number: SeqNum(u64::from_be_bytes(*number)),
             root: InstanceId(u128::from_be_bytes(root.try_into().ok()?)),
         };
-        Some(Self { line, member })
+        Some(Self { line, entrant })
     }
 }
 
-impl LineMark {
-    /// The mark that is due at once, from an engine that has applied the log up to `at`.
+impl LineMarker {
+    /// The marker that is due at once, from an engine that has applied the log up to `at`.
     #[must_use]
     pub const fn at_once(line: Line, at: SeqNum) -> Self {
         Self { at_ns: 0, batch: at.0 / POSITIONS_OF_BATCH, line }
     }
 
-    /// The mark that is due at a time.
+    /// The marker that is due at a time.
     #[must_use]
     pub const fn timer(line: Line, at_ns: u64) -> Self {
         Self { at_ns, batch: 0, line }
@@ -223,13 +223,13 @@ impl LineMark {
     #[must_use]
     pub fn object(self) -> Object {
         let (at, batch) = (self.at_ns.to_be_bytes(), self.batch.to_be_bytes());
-        object([&[LINE_MARK][..], &at, &batch, &self.line.prefix(LINE)[1..]].concat())
+        object([&[LINE_MARKER][..], &at, &batch, &self.line.prefix(LINE)[1..]].concat())
     }
 
     /// Parses a key. `None`: it is of another kind.
     #[must_use]
     pub fn parse(key: &[u8]) -> Option<Self> {
-        let (at, rest) = key.strip_prefix(&[LINE_MARK])?.split_first_chunk()?;
+        let (at, rest) = key.strip_prefix(&[LINE_MARKER])?.split_first_chunk()?;
         let (batch, rest) = rest.split_first_chunk()?;
         let (at_ns, batch) = (u64::from_be_bytes(*at), u64::from_be_bytes(*batch));
         Some(Self { at_ns, batch, line: Line::split(rest)?.0 })

@@ -1,4 +1,4 @@
-use super::line::{Line, LineMark, Ticket};
+use super::line::{Line, LineMarker, Ticket};
 use super::*;
 use crate::RunId;
 use crate::payload::{Init, Mode, Stored};
@@ -76,7 +76,7 @@ fn an_image_names_each_of_its_objects_once() {
     assert_eq!(keys.iter().map(|key| key[0]).collect::<Vec<_>>(), [DUE, NEED, NEED, WATCH, WATCH]);
     assert_eq!(Due::parse(&keys[0]), Some(Due { at_ns: u64::MAX, ..image.due() }));
     assert_eq!([needed(&keys[1]), needed(&keys[2])], [Some(SeqNum(1)), Some(SeqNum(8))]);
-    let of_k = watchers(&mark(&watched(b"k")).key);
+    let of_k = watchers(&marker(&watched(b"k")).key);
     let watching: Vec<_> = keys.iter().filter(|key| key.starts_with(&of_k)).collect();
     assert_eq!(watching.iter().map(|key| watcher(key)).collect::<Vec<_>>(), [Some(InstanceId(7))]);
 }
@@ -90,18 +90,18 @@ fn the_keys_of_a_queue_sort_by_time() {
 }
 
 #[test]
-fn the_keys_of_a_line_sort_like_its_members_and_are_parsed_unchanged() {
+fn the_keys_of_a_line_sort_like_its_entrants_and_are_parsed_unchanged() {
     let line = Line::new(Line::hash_of_queue("ns", "q"), b"key");
-    let standings = [(true, 256), (false, 255), (false, 256)].map(|(has_turn, number)| {
-        Ticket { has_turn, ..Ticket::new(line) }.standing(InstanceId(9), SeqNum(number))
+    let standings = [(true, 256), (false, 255), (false, 256)].map(|(is_admitted, number)| {
+        Ticket { is_admitted, ..Ticket::new(line) }.standing(InstanceId(9), SeqNum(number))
     });
     assert!(standings.is_sorted() && standings.map(line::Standing::key).is_sorted());
     assert_eq!(line::Standing::parse(&standings[0].key()), Some(standings[0]));
     assert_eq!(Line::of_object(&line.object().key), Some(line));
 
-    let marks = [LineMark::at_once(line, SeqNum::MAX), LineMark::timer(line, 1)];
-    assert!(marks.map(|mark| mark.object().key).is_sorted());
-    assert_eq!(marks.map(|mark| LineMark::parse(&mark.object().key)), marks.map(Some));
+    let markers = [LineMarker::at_once(line, SeqNum::MAX), LineMarker::timer(line, 1)];
+    assert!(markers.map(|marker| marker.object().key).is_sorted());
+    assert_eq!(markers.map(|marker| LineMarker::parse(&marker.object().key)), markers.map(Some));
 }
 
 #[test]

@@ -65,17 +65,17 @@ impl World {
             .is_ok_and(|it| it.is_some_and(|it| it.value.is_some()))
     }
 
-    pub(super) fn has_line_mark(&self, _: InstanceId) -> bool {
-        let mut marks = BTreeSet::new();
+    pub(super) fn has_line_marker(&self, _: InstanceId) -> bool {
+        let mut markers = BTreeSet::new();
         for entry in self.stream(tag::waits()).iter().flat_map(|it| Entry::decode(&it.payload)) {
-            for (object, value) in entry.writes().filter(|(it, _)| it.key[0] == wait::LINE_MARK) {
+            for (object, value) in entry.writes().filter(|(it, _)| it.key[0] == wait::LINE_MARKER) {
                 match value {
-                    Some(_) => marks.insert(object.key.clone()),
-                    None => marks.remove(&*object.key),
+                    Some(_) => markers.insert(object.key.clone()),
+                    None => markers.remove(&*object.key),
                 };
             }
         }
-        !marks.is_empty()
+        !markers.is_empty()
     }
 }
 
@@ -100,11 +100,11 @@ pub(super) fn check(case: &Case, world: &World) -> Result<(), String> {
                 waiters.push(root);
             }
             let ahead = waiters.iter().take_while(|other| **other != root).count();
-            if ticket.has_turn && holders.len() + ahead >= at_once {
+            if ticket.is_admitted && holders.len() + ahead >= at_once {
                 return Err(format!(
                     "record {seq} makes a holder behind {holders:?} and {ahead} waiters"
                 ));
-            } else if ticket.has_turn {
+            } else if ticket.is_admitted {
                 holders.insert(waiters.remove(ahead));
             }
         }
@@ -112,7 +112,7 @@ pub(super) fn check(case: &Case, world: &World) -> Result<(), String> {
         if let Body::Write { value: Some(Stored::Inline(value)), .. } = &entry.body {
             count += 1;
             if !holders.contains(&root) || case.at_once == 1 && **value != count.to_le_bytes() {
-                return Err(format!("record {seq} is a write out of turn"));
+                return Err(format!("record {seq} is a write without admission"));
             }
         } else if let Body::Finish { .. } = entry.body {
             holders.remove(&root);

@@ -66,7 +66,7 @@ impl reservations::ReservationIo for EngineReservationIo {
     }
 }
 
-/// Appends a claim, or the end of a turn.
+/// Appends a claim, or the end of a grant.
 pub(in crate::base) fn post_claim(base: &Base, ClaimRecord { tags, payload }: &ClaimRecord) {
     if tags.len() == 1 {
         count(&base.metrics.turns_claimed_total);

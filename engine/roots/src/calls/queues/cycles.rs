@@ -96,13 +96,14 @@ async fn cycle_through(
     let (look, mut keys, mut holders) = (Look::new(&calls.base), BTreeMap::new(), BTreeSet::new());
     let (mut lines, mut roots, mut seen) = (vec![first], Vec::new(), BTreeSet::new());
     while let Some(line) = lines.pop() {
-        for (member, sleeps) in head(calls, line, limits(&calls.base, line).at_once).await?.members
+        for (entrant, sleeps) in
+            head(calls, line, limits(&calls.base, line).at_once).await?.entrants
         {
-            if member.is_waiter || !sleeps {
+            if entrant.is_waiter || !sleeps {
                 return Ok(None);
             }
-            holders.insert(member.root);
-            roots.push(member.root);
+            holders.insert(entrant.root);
+            roots.push(entrant.root);
         }
 
         while let Some(root) = roots.pop() {

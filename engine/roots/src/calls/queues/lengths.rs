@@ -1,7 +1,7 @@
-//! Goes through the lines of a queue that have suspended members, and counts these.
+//! Goes through the lines of a queue that have suspended entrants, and counts these.
 
 use halfmoon_protocol::Stop;
-use halfmoon_protocol::lines::PAGE_MEMBERS_MAX;
+use halfmoon_protocol::lines::PAGE_ENTRANTS_MAX;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::scan::end_of;
 use halfmoon_wire::wait::line::{Line, Standing};
@@ -9,11 +9,11 @@ use halfmoon_wire::wait::line::{Line, Standing};
 use crate::base::ops::Halt;
 use crate::calls::{Calls, sleepers};
 
-/// The suspended members of a line.
+/// The suspended entrants of a line.
 pub(super) struct Length {
     pub(super) line: Line,
     pub(super) holders: Vec<InstanceId>,
-    /// Beyond [`PAGE_MEMBERS_MAX`], not all are counted.
+    /// Beyond [`PAGE_ENTRANTS_MAX`], not all are counted.
     pub(super) waiters: usize,
 }
 
@@ -43,12 +43,12 @@ impl Walk {
         let page = sleepers::list_keys(calls, &self.from, &self.end).await.map_err(Stop::Ops)?;
 
         let mut lengths = Vec::new();
-        for Standing { line, member } in page.keys.iter().filter_map(|key| Standing::parse(key)) {
+        for Standing { line, entrant } in page.keys.iter().filter_map(|key| Standing::parse(key)) {
             lengths.extend(self.open.take_if(|open| open.line != line));
             let open = self.open.get_or_insert(Length { line, holders: Vec::new(), waiters: 0 });
-            if member.is_waiter { open.waiters += 1 } else { open.holders.push(member.root) }
+            if entrant.is_waiter { open.waiters += 1 } else { open.holders.push(entrant.root) }
         }
-        let long = self.open.as_ref().filter(|open| open.waiters >= PAGE_MEMBERS_MAX);
+        let long = self.open.as_ref().filter(|open| open.waiters >= PAGE_ENTRANTS_MAX);
         self.from =
             page.end.max(long.map(|long| end_of(&long.line.standings())).unwrap_or_default());
         Ok(Some(lengths))

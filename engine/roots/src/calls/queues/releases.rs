@@ -1,6 +1,6 @@
-//! Lets new limits of a queue reach its backlog. Engines look at a line only when it has a mark, and its next
-//! one may be an hour off. So each engine marks the lines that have room, once it sees wider limits. It does
-//! so after its start, too, because the engines that have seen the release may have been killed.
+//! Lets new limits of a queue reach its backlog. Engines look at a line only when it has a marker, and its
+//! next one may be an hour off. So each engine marks the lines that have room, once it sees wider limits. It
+//! does so after its start, too, because the engines that have seen the release may have been killed.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -15,8 +15,8 @@ use crate::base::Look;
 use crate::base::ops::Halt;
 use crate::calls::{Calls, sleepers};
 
-/// The most marks in one record. Each takes one of its tags.
-const MARKS_AT_ONCE: usize = 32;
+/// The most markers in one record. Each takes one of its tags.
+const MARKERS_AT_ONCE: usize = 32;
 
 /// How far an engine has followed the limits of queues.
 #[derive(Default)]
@@ -64,7 +64,7 @@ pub(super) fn follow(calls: &Rc<Calls>) {
     releases.is_under_way.set(calls.base.executor.spawn(task).is_ok());
 }
 
-/// Marks the lines of a queue in which a waiter may get its turn. If the rate may have risen, this also wakes
+/// Marks the lines of a queue in which a waiter may be admitted. If the rate may have risen, this also wakes
 /// the holders that wait for it.
 async fn apply(calls: &Calls, queue: u64, limits: Limits, is_faster: bool) -> Result<(), Halt> {
     let has_room = |length: &&Length| {
@@ -76,9 +76,9 @@ async fn apply(calls: &Calls, queue: u64, limits: Limits, is_faster: bool) -> Re
     let mut walk = Walk::new(Line { queue, key: 0 });
     while let Some(lengths) = walk.step(calls).await? {
         let lines: Vec<_> = lengths.iter().filter(has_room).map(|length| length.line).collect();
-        for some in lines.chunks(MARKS_AT_ONCE) {
+        for some in lines.chunks(MARKERS_AT_ONCE) {
             let look = Look::new(&calls.base);
-            queue::mark(&look.ops, some, look.at()).await?;
+            queue::marker(&look.ops, some, look.at()).await?;
         }
         for holder in lengths.iter().filter(|_| is_faster).flat_map(|length| &length.holders) {
             match sleepers::wake_if_paced(&calls.base, *holder).await {

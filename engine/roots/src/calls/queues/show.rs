@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use halfmoon_api::queues::{Key, Queue, QueuedCall, Queues, QueuesQuery, Rate};
 use halfmoon_channel::queues::describe;
 use halfmoon_host::metrics::QueueLoad;
-use halfmoon_protocol::lines::{Head, PAGE_MEMBERS_MAX};
+use halfmoon_protocol::lines::{Head, PAGE_ENTRANTS_MAX};
 use halfmoon_protocol::payload::{Init, Stored};
 use halfmoon_protocol::{Stop, root};
 use halfmoon_wire::scan::end_of;
-use halfmoon_wire::wait::line::{Line, Member};
+use halfmoon_wire::wait::line::{Entrant, Line};
 use halfmoon_wire::wait::{self, Due, Image, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
@@ -72,9 +72,10 @@ pub(crate) async fn list(calls: &Calls, query: &QueuesQuery) -> Result<Queues, S
 
 /// The queues that are deployed or have calls, with their hashes and without their keys.
 fn overview(calls: &Calls) -> Vec<(u64, Queue)> {
-    let mut counts = calls.sleepers.members();
+    let mut counts = calls.sleepers.entrants();
     for standing in calls.admission.borrow().lines.awake() {
-        counts.entry(standing.line.queue).or_default()[usize::from(standing.member.is_waiter)] += 1;
+        counts.entry(standing.line.queue).or_default()[usize::from(standing.entrant.is_waiter)] +=
+            1;
     }
 
     let (registry, now_ns) = (calls.base.registry.borrow(), calls.base.log.sequencer_time_ns());
@@ -125,18 +126,18 @@ async fn add_keys(
     queue.more_keys = lines.len() > KEYS_MAX;
 
     for line in lines.into_iter().take(KEYS_MAX) {
-        let head = head(calls, line, PAGE_MEMBERS_MAX).await?;
+        let head = head(calls, line, PAGE_ENTRANTS_MAX).await?;
         let [holders, waiters] = split(&head);
         let mut key = Key {
             running: holders.len() as u64,
             waiting: waiters.len() as u64,
-            more_waiting: head.members.len() == PAGE_MEMBERS_MAX,
+            more_waiting: head.entrants.len() == PAGE_ENTRANTS_MAX,
             ..Key::default()
         };
-        for (member, _) in holders.iter().take(CALLS_MAX).chain(waiters.iter().take(CALLS_MAX)) {
-            if let Some((init, is_parked)) = find(calls, member.root).await? {
+        for (entrant, _) in holders.iter().take(CALLS_MAX).chain(waiters.iter().take(CALLS_MAX)) {
+            if let Some((init, is_parked)) = find(calls, entrant.root).await? {
                 key.key = String::from_utf8_lossy(key_of(&init)).into_owned();
-                key.calls.push(describe_call(&calls.base, &init, *member, is_parked));
+                key.calls.push(describe_call(&calls.base, &init, *entrant, is_parked));
             }
         }
         queue.keys.extend((!key.calls.is_empty()).then_some(key));
@@ -149,7 +150,7 @@ async fn add_keys(
 async fn lines_of(calls: &Calls, queue: u64) -> Result<Vec<Line>, Halt> {
     let mut awake = BTreeMap::<Line, usize>::new();
     for it in calls.admission.borrow().lines.awake().filter(|it| it.line.queue == queue) {
-        *awake.entry(it.line).or_default() += usize::from(it.member.is_waiter);
+        *awake.entry(it.line).or_default() += usize::from(it.entrant.is_waiter);
     }
 
     let (mut longest, mut walk) = (BTreeSet::new(), Walk::new(Line { queue, key: 0 }));
@@ -172,8 +173,8 @@ async fn lines_of(calls: &Calls, queue: u64) -> Result<Vec<Line>, Halt> {
 }
 
 /// The holders and the waiters of a head.
-fn split(head: &Head) -> [&[(Member, bool)]; 2] {
-    head.members.split_at(head.members.partition_point(|(member, _)| !member.is_waiter)).into()
+fn split(head: &Head) -> [&[(Entrant, bool)]; 2] {
+    head.entrants.split_at(head.entrants.partition_point(|(entrant, _)| !entrant.is_waiter)).into()
 }
 
 /// The Init of a root that has not ended, and whether the root is known to be parked.
@@ -191,13 +192,13 @@ fn key_of(init: &Init) -> &[u8] {
     init.queuing.as_ref().map_or(&[], |queuing| &queuing.key)
 }
 
-fn describe_call(base: &Base, init: &Init, member: Member, is_parked: bool) -> QueuedCall {
+fn describe_call(base: &Base, init: &Init, entrant: Entrant, is_parked: bool) -> QueuedCall {
     let began_ns = init.seed.map(|seed| seed.began_ns.max(init.provenance.at_ns));
     let age_ns = base.log.sequencer_time_ns().zip(began_ns.filter(|began_ns| *began_ns > 0));
     QueuedCall {
         id: init.root.to_string(),
         function: init.function.to_string(),
-        has_turn: !member.is_waiter,
+        has_turn: !entrant.is_waiter,
         is_parked,
         age_ms: age_ns.map_or(0, |(now_ns, began_ns)| now_ns.saturating_sub(began_ns) / 1_000_000),
     }
@@ -216,7 +217,7 @@ pub(crate) async fn status(calls: &Calls, image: &Image) -> RootStatus {
     if let (RootStatus::Waiting { what, .. }, Rest::InLine { .. }) = (&mut status, &image.rest)
         && let Some(ticket) = image.init.ticket()
         && let Ok(head) = Box::pin(head(calls, ticket.line, 1)).await
-        && let Some((first, _)) = head.members.first().filter(|(it, _)| it.root != image.init.root)
+        && let Some((first, _)) = head.entrants.first().filter(|(it, _)| it.root != image.init.root)
     {
         *what = format!("{what}, behind {}", first.root);
     }
@@ -276,9 +277,9 @@ async fn stalls(calls: &Calls, queues: &[(u64, Queue)]) -> Result<Vec<String>, H
         if count < limits(&calls.base, line).at_once.min(PARKED_MAX) || stalls.len() == STALLS_MAX {
             continue;
         }
-        let head = head(calls, line, PAGE_MEMBERS_MAX).await?;
+        let head = head(calls, line, PAGE_ENTRANTS_MAX).await?;
         let waiting = split(&head)[1].iter().filter(|(it, _)| it.root != init.root).count();
-        let more = if head.members.len() == PAGE_MEMBERS_MAX { " or more" } else { "" };
+        let more = if head.entrants.len() == PAGE_ENTRANTS_MAX { " or more" } else { "" };
         if waiting > 0 {
             let (line, Init { root, function, .. }) = (describe_line(&calls.base, &init), &init);
             stalls.push(format!(

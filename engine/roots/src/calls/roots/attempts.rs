@@ -27,7 +27,7 @@ use super::setbacks::after_loss;
 use super::setbacks::after_stop;
 use super::suspension::HOLDS_LOG;
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, journals, memory, note_init, surplus, turns, versions};
+use super::{Acceptance, Origin, Root, journals, lines, memory, note_init, surplus, versions};
 use crate::base::Base;
 use crate::base::journal::Undos;
 use crate::base::limits::Failures;
@@ -177,7 +177,7 @@ pub(super) fn next_start(base: &Base, root: &Root) -> Start<Value> {
     };
 
     if let Some(ticket) = request.as_mut().and_then(|it| it.queuing.as_mut()?.ticket.as_mut()) {
-        ticket.has_turn = root.entry.borrow().as_ref().is_some_and(|entry| entry.at == cursor);
+        ticket.is_admitted = root.entry.borrow().as_ref().is_some_and(|entry| entry.at == cursor);
     }
 
     let seed = request.as_ref().and_then(|request| root.seed_at(base, cursor, request.keyed));
@@ -348,7 +348,7 @@ fn arrival(base: &Base, root: &Root, attempt: &Attempt<EngineOps>) -> Arrival {
             || surplus::must_give_way(base, root, attempt),
         repeats_in: attempt
             .ticket()
-            .filter(|_| turns::is_repeated(base, root))
+            .filter(|_| lines::is_repeated(base, root))
             .map(|ticket| ticket.line),
     }
 }
@@ -363,8 +363,8 @@ async fn pass(
     let base = &calls.base;
     let suspended = match gate {
         Gate::Open => return Ok((attempt, None)),
-        Gate::Rate(line) => return Box::pin(turns::keep_to_rate(calls, root, line, attempt)).await,
-        Gate::Turn => Box::pin(turns::wait_in_line(base, root, *attempt)).await,
+        Gate::Rate(line) => return Box::pin(lines::keep_to_rate(calls, root, line, attempt)).await,
+        Gate::Admission => Box::pin(lines::wait_in_line(base, root, *attempt)).await,
         Gate::Room => Box::pin(surplus::give_way(base, root, *attempt, Deferral::Room)).await,
         Gate::Start(at_ns) => {
             let suspension = sleepers::suspension(base, &attempt, wait::Failures::default());

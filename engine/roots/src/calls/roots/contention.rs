@@ -23,7 +23,7 @@ const WAITING_MAX: usize = 1024;
 /// `status` names an object for which a call has waited this long, in ns, but no more than so many.
 const SHOWN_AFTER_NS: u64 = 1_000_000_000;
 const SHOWN_MAX: usize = 5;
-/// It names a function of which a call has lost so many runs in a row. Turns end that after three or four.
+/// It names a function of which a call has lost so many runs in a row. Grants end that after three or four.
 const LOSSES_SHOWN: u32 = 10;
 
 /// Waits for the commits that the open transactions of a lost attempt have followed. Returns whether one of

@@ -70,7 +70,7 @@ async fn suspend(base: &Rc<Base>, root: &Root) -> Result<(), Halt> {
     let Started::Run(mut attempt) = root::start(ops, next_start(base, root)).await? else {
         return Ok(());
     };
-    // Only the run of the last attempt is known to have had its turn and its time.
+    // Only the run of the last attempt is known to have had its admission and its time.
     if Some(attempt.identity().run) != root.run.get() || attempt.is_waiter() {
         return Ok(());
     }

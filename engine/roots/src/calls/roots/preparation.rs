@@ -14,7 +14,7 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{InstanceId, broken, tag};
 
 use super::fresh;
-use super::{Origin, Root, turns};
+use super::{Origin, Root, lines};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look, tail_lease, trace};
 use crate::calls::Calls;
@@ -56,7 +56,7 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
     }
     let mut queuing = None;
     if function.spec.queue.is_some() && refusal.is_none() {
-        match Box::pin(turns::prepare(calls, root, &invoke, &function)).await {
+        match Box::pin(lines::prepare(calls, root, &invoke, &function)).await {
             Ok(place) => queuing = place,
             Err(without_key) => refusal = Some(without_key),
         }

@@ -22,7 +22,7 @@ use super::hand_on::{Prospect, hand_on};
 use super::life::{Event, Setback};
 use super::moves;
 use super::suspension::hand_over_callers;
-use super::{Root, contention, turns, versions};
+use super::{Root, contention, lines, versions};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::{Base, Look};
 use crate::calls::Calls;
@@ -139,7 +139,7 @@ async fn after_failure(
 pub(super) async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
     match stop {
         Stop::RunLost => {
-            turns::follow_new_keys(&calls.base, root);
+            lines::follow_new_keys(&calls.base, root);
             Next::After(Setback::StartOver)
         }
         Stop::Reread => Next::After(Setback::StartOver),

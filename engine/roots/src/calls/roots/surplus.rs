@@ -1,4 +1,4 @@
-//! Roots that only wait for their turn. A slow function may have a backlog of hours, which must not hold the
+//! Roots that only wait for admission. A slow function may have a backlog of hours, which must not hold the
 //! log. So such roots are suspended before their function begins, and are woken as the function has room.
 
 use std::rc::Rc;

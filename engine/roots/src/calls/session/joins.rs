@@ -71,7 +71,7 @@ impl Session {
 
         let root = self.attempt.identity().root;
         let may_end_soon = || {
-            // A child in a queue is suspended until its turn, even if its line is free.
+            // A child in a queue is suspended until its admission, even if its line is free.
             let runs =
                 |id: &_| self.children.are_queued() || base.intents.borrow().find(*id).is_some();
             wait.conditions.iter().all(|(object, _)| base.log.tag_len(object.tag()) == 1)

@@ -23,15 +23,15 @@ pub(super) struct Census {
     /// The sleepers of each function in each state.
     pub(super) by_queue: Counts<Queue>,
     /// The holders and the waiters of each queue, by its hash.
-    pub(super) members: BTreeMap<u64, [u64; 2]>,
-    /// The number of watchers, by the first bits of their objects' marks. It is empty before the first one.
+    pub(super) entrants: BTreeMap<u64, [u64; 2]>,
+    /// The number of watchers, by the first bits of their objects' markers. It is empty before the first one.
     watchers: Vec<u32>,
 }
 
 /// So many bits select a count of watchers. The counts take 1 MiB.
 const WATCHERS_BITS: u32 = 18;
 
-/// The index of the count for a mark, or for the key of one of its watchers.
+/// The index of the count for a marker, or for the key of one of its watchers.
 fn index_of(key: &[u8]) -> usize {
     let bits = key.get(1..).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
     (u32::from_be_bytes(bits) >> (u32::BITS - WATCHERS_BITS)) as usize
@@ -55,9 +55,9 @@ impl Census {
                 true => self.by_queue.add(due.queue, 1),
                 false => self.by_queue.remove(&due.queue, 1),
             }
-        } else if let Some(Standing { line, member }) = Standing::parse(key) {
+        } else if let Some(Standing { line, entrant }) = Standing::parse(key) {
             let count =
-                &mut self.members.entry(line.queue).or_default()[usize::from(member.is_waiter)];
+                &mut self.entrants.entry(line.queue).or_default()[usize::from(entrant.is_waiter)];
             *count = if has_come { *count + 1 } else { count.saturating_sub(1) };
         } else if key.first() == Some(&wait::WATCH) {
             self.watchers.resize(1 << WATCHERS_BITS, 0);
@@ -66,11 +66,11 @@ impl Census {
         }
     }
 
-    /// Whether the object with this mark may have watchers. That only decides how soon an engine looks.
-    pub(super) fn may_be_watched(&self, mark: &[u8]) -> bool {
+    /// Whether the object with this marker may have watchers. That only decides how soon an engine looks.
+    pub(super) fn may_be_watched(&self, marker: &[u8]) -> bool {
         !self.is_complete()
-            || self.watchers.get(index_of(mark)).is_some_and(|count| *count > 0)
-            || broken!(EachMarkUrgent)
+            || self.watchers.get(index_of(marker)).is_some_and(|count| *count > 0)
+            || broken!(EachMarkerUrgent)
     }
 
     /// Whether all sleepers are counted.

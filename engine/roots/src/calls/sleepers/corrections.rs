@@ -12,7 +12,7 @@ use halfmoon_protocol::queue;
 use halfmoon_protocol::suspend::Asleep;
 use halfmoon_wire::broken;
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
-use halfmoon_wire::wait::line::LineMark;
+use halfmoon_wire::wait::line::LineMarker;
 use halfmoon_wire::wait::{Due, Rest, Timer};
 
 use super::deferral::MOVE_WITHIN_NS;
@@ -31,7 +31,7 @@ pub(super) const LOOK_AFTER_NS: u64 = MOVE_WITHIN_NS;
 /// How long a key still has to wait, in ns, if its time is wrong. `None`: its time holds.
 pub(super) async fn pause_ns(base: &Rc<Base>, key: &[u8]) -> Result<Option<u64>, Halt> {
     let (look, now_ns) = (Look::new(base), base.cluster_time_ns());
-    if let Some(timer) = LineMark::parse(key) {
+    if let Some(timer) = LineMarker::parse(key) {
         let Some(interval_ns) = queues::limits(base, timer.line).interval_ns else {
             return Ok(Some(0));
         };

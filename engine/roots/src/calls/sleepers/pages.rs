@@ -1,5 +1,5 @@
 //! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, one
-//! of each function's ready roots, one of the marks of objects, and one of those of each queue's lines.
+//! of each function's ready roots, one of the markers of objects, and one of those of each queue's lines.
 //! Nothing here waits, or knows the engine.
 //!
 //! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
@@ -8,15 +8,15 @@
 //!   skipping deleted keys.
 //! - K3. An engine acts at once on the keys that it has written itself, and a little later on all others.
 //! - K4. The time in a key may be wrong ([`super::corrections`]). A key that is in doubt is ripe at once.
-//! - K5. The marks of objects have two pages. Those that may have watchers are acted on at once. All marks
-//!   are *swept* a little later, many at a time. So writes that nobody waits for delay no wake.
-//! - K6. Marks have no order. If they do not fit their page, it goes through them in *laps*, and leaves most
-//!   new ones to the next lap. So no mark waits for longer than that, whatever its key is.
+//! - K5. The markers of objects have two pages. Those that may have watchers are acted on at once. All
+//!   markers are *swept* a little later, many at a time. So writes that nobody waits for delay no wake.
+//! - K6. Markers have no order. If they do not fit their page, it goes through them in *laps*, and leaves
+//!   most new ones to the next lap. So no marker waits for longer than that, whatever its key is.
 
 use std::collections::BTreeMap;
 
 use halfmoon_client::RangePage;
-use halfmoon_wire::wait::line::LineMark;
+use halfmoon_wire::wait::line::LineMarker;
 use halfmoon_wire::wait::{self, Due, Queue, Ready, State};
 use halfmoon_wire::{NodeId, broken};
 
@@ -28,8 +28,8 @@ const PAGE_KEYS_MAX: usize = 1024;
 /// How long an engine leaves a key to the engine that has written it, in ns.
 const OTHERS_AFTER_NS: u64 = 50_000_000;
 
-/// How long a mark has to be left alone before it is swept, in ns. One that is written again meanwhile would
-/// keep the others of its record from being deleted.
+/// How long a marker has to be left alone before it is swept, in ns. One that is written again meanwhile
+/// would keep the others of its record from being deleted.
 const SWEPT_AFTER_NS: u64 = 20_000_000;
 /// One that is written all the time is looked at this often, in ns. The count of its watchers may be too low.
 const SWEPT_WITHIN_NS: u64 = 500_000_000;
@@ -45,12 +45,12 @@ pub(super) enum Topic {
     Times(Queue),
     /// The ready roots of the function with this hash.
     Ready(u64),
-    /// The marks of objects that may have watchers (K5).
-    Marks,
-    /// All marks of objects.
+    /// The markers of objects that may have watchers (K5).
+    Markers,
+    /// All markers of objects.
     Sweep,
-    /// The marks of the lines of the queue with this hash. They lie among those of all other queues.
-    LineMarks(u64),
+    /// The markers of the lines of the queue with this hash. They lie among those of all other queues.
+    LineMarkers(u64),
 }
 
 /// All pages of an engine.
@@ -69,7 +69,7 @@ pub(super) struct Page {
     /// The topic's keys end before this one.
     end: Vec<u8>,
     is_being_filled: bool,
-    /// Since when the marks are due that the page has left out: those for this lap, and for the next one
+    /// Since when the markers are due that the page has left out: those for this lap, and for the next one
     /// (K6).
     left_out_ns: [Option<u64>; 2],
     /// Whether the time of some key may not be trusted. Then the keys do not ripen in their order.
@@ -83,7 +83,7 @@ pub(super) struct Page {
 struct Plan {
     /// The time by the sequencer's clock, in ns since 1970.
     at_ns: u64,
-    /// Since when the key is due. Of a mark that was listed, only the time of the list is known.
+    /// Since when the key is due. Of a marker that was listed, only the time of the list is known.
     due_ns: u64,
     is_own: bool,
     is_under_way: bool,
@@ -117,10 +117,10 @@ impl Topic {
         }
         let ready = Ready::parse(key).map(|ready| Self::Ready(ready.function));
         ready.or(match key.first() {
-            Some(&wait::MARK) => Some(Self::Marks),
-            Some(&wait::LINE_MARK) if broken!(MarksShareOnePage) => Some(Self::LineMarks(0)),
-            Some(&wait::LINE_MARK) => {
-                LineMark::parse(key).map(|mark| Self::LineMarks(mark.line.queue))
+            Some(&wait::MARKER) => Some(Self::Markers),
+            Some(&wait::LINE_MARKER) if broken!(MarkersShareOnePage) => Some(Self::LineMarkers(0)),
+            Some(&wait::LINE_MARKER) => {
+                LineMarker::parse(key).map(|marker| Self::LineMarkers(marker.line.queue))
             }
             _ => None,
         })
@@ -131,15 +131,15 @@ impl Topic {
         match self {
             Self::Times(queue) => queue.prefix(),
             Self::Ready(function) => Ready::prefix(function),
-            Self::Marks | Self::Sweep => vec![wait::MARK],
-            Self::LineMarks(_) => vec![wait::LINE_MARK],
+            Self::Markers | Self::Sweep => vec![wait::MARKER],
+            Self::LineMarkers(_) => vec![wait::LINE_MARKER],
         }
     }
 }
 
-/// The time in a key. A mark has none, unless it is the timer of a line.
+/// The time in a key. A marker has none, unless it is the timer of a line.
 fn time_in(key: &[u8]) -> Option<u64> {
-    let of_timer = || LineMark::parse(key).map(|mark| mark.at_ns).filter(|at_ns| *at_ns > 0);
+    let of_timer = || LineMarker::parse(key).map(|marker| marker.at_ns).filter(|at_ns| *at_ns > 0);
     Due::parse(key)
         .map(|due| due.at_ns)
         .or_else(|| Some(Ready::parse(key)?.at_ns))
@@ -188,41 +188,41 @@ impl Pages {
         (is_own, written_ns): (bool, u64),
         may_be_watched: impl FnOnce(&[u8]) -> bool,
     ) {
-        if Topic::of(key) != Some(Topic::Marks) {
+        if Topic::of(key) != Some(Topic::Markers) {
             return self.note(key, exists, is_own, written_ns);
         }
         if !exists {
-            [Topic::Marks, Topic::Sweep]
+            [Topic::Markers, Topic::Sweep]
                 .into_iter()
                 .for_each(|it| _ = self.of(it).keys.remove(key));
             return;
         }
         if may_be_watched(key) {
-            self.of(Topic::Marks).note_mark(key, Plan::new(written_ns, is_own));
+            self.of(Topic::Markers).note_marker(key, Plan::new(written_ns, is_own));
         }
         let new = Plan::new(written_ns.saturating_add(SWEPT_AFTER_NS), is_own);
-        if let Some(plan) = self.of(Topic::Sweep).note_mark(key, new) {
+        if let Some(plan) = self.of(Topic::Sweep).note_marker(key, new) {
             plan.at_ns = new.at_ns.min(plan.due_ns.saturating_add(SWEPT_WITHIN_NS));
         }
     }
 
-    /// Has the watchers of a mark told that a sweep has found, unless it is gone.
-    pub(super) fn note_watched(&mut self, mark: &[u8], now_ns: u64) {
-        if self.of(Topic::Sweep).has(mark) {
-            self.of(Topic::Marks).note_mark(mark, Plan::new(now_ns, true));
+    /// Has the watchers of a marker told that a sweep has found, unless it is gone.
+    pub(super) fn note_watched(&mut self, marker: &[u8], now_ns: u64) {
+        if self.of(Topic::Sweep).has(marker) {
+            self.of(Topic::Markers).note_marker(marker, Plan::new(now_ns, true));
         }
     }
 
-    /// Notes a write of a key that is no mark of an object.
+    /// Notes a write of a key that is no marker of an object.
     fn note(&mut self, key: &[u8], exists: bool, is_own: bool, written_ns: u64) {
         let Some(page) = Topic::of(key).map(|topic| self.of(topic)) else { return };
         if !exists {
             page.keys.remove(key);
         } else if *key < *page.known_before {
-            // The mark of a line goes to its last writer.
+            // The marker of a line goes to its last writer.
             let new = Plan::new(time_in(key).unwrap_or(written_ns), is_own);
             let plan = page.keys.entry(key.to_vec()).or_insert(new);
-            if key.starts_with(&[wait::LINE_MARK]) {
+            if key.starts_with(&[wait::LINE_MARKER]) {
                 let at_ns = plan.at_ns.min(new.at_ns);
                 *plan = Plan { at_ns, is_under_way: plan.is_under_way, trust: plan.trust, ..new };
             }
@@ -260,11 +260,11 @@ impl Plan {
 }
 
 impl Page {
-    /// Notes a write of an object's mark. One that is written again stays due. Returns its plan, unless it is
-    /// left to the next lap (K6).
-    fn note_mark(&mut self, key: &[u8], new: Plan) -> Option<&mut Plan> {
-        // New marks alone must leave the page short enough to be filled.
-        let part = if self.is_in_lap() && !broken!(NewMarksStopLap) { 4 } else { 1 };
+    /// Notes a write of an object's marker. One that is written again stays due. Returns its plan, unless it
+    /// is left to the next lap (K6).
+    fn note_marker(&mut self, key: &[u8], new: Plan) -> Option<&mut Plan> {
+        // New markers alone must leave the page short enough to be filled.
+        let part = if self.is_in_lap() && !broken!(NewMarkersStopLap) { 4 } else { 1 };
         let has_room = self.keys.len() < PAGE_KEYS_MAX / part;
         if !has_room && !self.keys.contains_key(key) {
             self.left_out_ns[usize::from(*key < *self.known_before)].get_or_insert(new.due_ns);
@@ -283,7 +283,7 @@ impl Page {
         if self.known_before == self.end {
             self.left_out_ns = [self.left_out_ns[1], None];
             if self.left_out_ns[0].is_some() {
-                self.known_before = vec![wait::MARK];
+                self.known_before = vec![wait::MARKER];
             }
         }
         let is_short = self.keys.len() < PAGE_KEYS_MAX / 2 && self.known_before < self.end;
@@ -350,7 +350,7 @@ impl Page {
             } else {
                 others.push((key, plan));
             }
-            if own.len() > max && !key.starts_with(&[wait::MARK]) {
+            if own.len() > max && !key.starts_with(&[wait::MARKER]) {
                 break;
             }
         }
@@ -358,7 +358,7 @@ impl Page {
         let first = random.checked_rem(others.len()).unwrap_or(0);
         others.rotate_left(first);
         // K6
-        if own.first().is_some_and(|(key, _)| key.starts_with(&[wait::MARK])) {
+        if own.first().is_some_and(|(key, _)| key.starts_with(&[wait::MARKER])) {
             own.sort_by_key(|(_, plan)| plan.at_ns);
         }
         if own.len() + others.len() > max {
@@ -400,27 +400,28 @@ impl Page {
         }
     }
 
-    /// When the engine should look again at the mark of a line that it has acted on. At once, if it has
-    /// written the mark again meanwhile.
-    pub(super) fn pause_for_line(&self, mark: &[u8]) -> Option<u64> {
-        let plan = self.keys.get(mark)?;
+    /// When the engine should look again at the marker of a line that it has acted on. At once, if it has
+    /// written the marker again meanwhile.
+    pub(super) fn pause_for_line(&self, marker: &[u8]) -> Option<u64> {
+        let plan = self.keys.get(marker)?;
         if plan.is_own { (plan.failures == 0).then_some(0) } else { Some(OTHERS_AFTER_NS) }
     }
 
-    /// Notes that all watchers of a mark were told at this time. The mark of an object that is written all
-    /// the time is never deleted, and must not count as late for that. In a lap, it makes room (K6).
-    pub(super) fn note_told(&mut self, mark: &[u8], now_ns: u64) {
+    /// Notes that all watchers of a marker were told at this time. The marker of an object that is written
+    /// all the time is never deleted, and must not count as late for that. In a lap, it makes room (K6).
+    pub(super) fn note_told(&mut self, marker: &[u8], now_ns: u64) {
         if self.is_in_lap() && self.keys.len() >= PAGE_KEYS_MAX / 2 {
-            self.keys.remove(mark).inspect(|_| _ = self.left_out_ns[1].get_or_insert(now_ns));
-        } else if let Some(plan) = self.keys.get_mut(mark) {
+            self.keys.remove(marker).inspect(|_| _ = self.left_out_ns[1].get_or_insert(now_ns));
+        } else if let Some(plan) = self.keys.get_mut(marker) {
             plan.due_ns = now_ns;
         }
     }
 
     /// The earliest time at which a key is due, if the page has keys.
     pub(super) fn first_ns(&self) -> Option<u64> {
-        let earliest_mark = || self.keys.values().map(|plan| plan.due_ns).min();
-        let first_ns = self.keys.keys().next().and_then(|key| time_in(key).or_else(earliest_mark));
+        let earliest_marker = || self.keys.values().map(|plan| plan.due_ns).min();
+        let first_ns =
+            self.keys.keys().next().and_then(|key| time_in(key).or_else(earliest_marker));
         self.left_out_ns.into_iter().chain([first_ns]).flatten().min()
     }
 }
@@ -467,51 +468,51 @@ mod tests {
     }
 
     #[test]
-    fn a_mark_is_late_from_its_first_write_until_its_watchers_are_told() {
-        let (mut pages, [hot, other]) = (found(), [[wait::MARK, 1], [wait::MARK, 2]]);
-        for (mark, written_ns) in [(other, 10), (hot, 20), (hot, 30)] {
-            pages.note_all(&mark, true, (true, written_ns), |_| true);
+    fn a_marker_is_late_from_its_first_write_until_its_watchers_are_told() {
+        let (mut pages, [hot, other]) = (found(), [[wait::MARKER, 1], [wait::MARKER, 2]]);
+        for (marker, written_ns) in [(other, 10), (hot, 20), (hot, 30)] {
+            pages.note_all(&marker, true, (true, written_ns), |_| true);
         }
-        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(10));
+        assert_eq!(pages.of(Topic::Markers).first_ns(), Some(10));
         pages.note_all(&other, false, (true, 40), |_| true);
-        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(20));
-        pages.of(Topic::Marks).note_told(&hot, 50);
-        assert_eq!(pages.of(Topic::Marks).first_ns(), Some(50));
+        assert_eq!(pages.of(Topic::Markers).first_ns(), Some(20));
+        pages.of(Topic::Markers).note_told(&hot, 50);
+        assert_eq!(pages.of(Topic::Markers).first_ns(), Some(50));
     }
 
     #[test]
-    fn a_mark_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming() {
-        let (mut pages, mark) =
-            (found(), |it: u16| [&[wait::MARK][..], &it.to_be_bytes()].concat());
-        let mut all = std::collections::BTreeSet::from([mark(u16::MAX)]);
+    fn a_marker_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming() {
+        let (mut pages, marker) =
+            (found(), |it: u16| [&[wait::MARKER][..], &it.to_be_bytes()].concat());
+        let mut all = std::collections::BTreeSet::from([marker(u16::MAX)]);
         for now_ns in 0..100 {
-            let new = (0..2000).map(mark).chain((now_ns == 0).then(|| mark(u16::MAX)));
+            let new = (0..2000).map(marker).chain((now_ns == 0).then(|| marker(u16::MAX)));
             for key in new {
                 pages.note_all(&key, true, (true, now_ns), |_| true);
                 all.insert(key);
             }
-            for key in pages.of(Topic::Marks).take_ripe(now_ns, 600, 0).keys {
+            for key in pages.of(Topic::Markers).take_ripe(now_ns, 600, 0).keys {
                 all.remove(&key);
                 pages.note_all(&key, false, (true, now_ns), |_| true);
             }
-            if let Some((from, end)) = pages.of(Topic::Marks).begin_fill() {
+            if let Some((from, end)) = pages.of(Topic::Markers).begin_fill() {
                 let mut rest = all.range(from.clone()..).cloned();
                 let keys = rest.by_ref().take(500).collect();
                 let listed = RangePage { keys, end: rest.next().unwrap_or(end) };
-                pages.of(Topic::Marks).fill(&from, Some(listed), ME, now_ns);
+                pages.of(Topic::Markers).fill(&from, Some(listed), ME, now_ns);
             }
         }
-        assert!(!all.contains(&mark(u16::MAX)));
+        assert!(!all.contains(&marker(u16::MAX)));
     }
 
     #[test]
-    fn the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one() {
+    fn the_markers_of_a_busy_queue_do_not_push_out_the_timer_of_another_one() {
         let (mut pages, timer) =
-            (found(), LineMark::timer(Line { queue: 2, key: 0 }, 5).object().key);
+            (found(), LineMarker::timer(Line { queue: 2, key: 0 }, 5).object().key);
         pages.note(&timer, true, true, 0);
         for key in 0..2 * PAGE_KEYS_MAX as u128 {
             pages.note(
-                &LineMark::at_once(Line { queue: 1, key }, SeqNum(1)).object().key,
+                &LineMarker::at_once(Line { queue: 1, key }, SeqNum(1)).object().key,
                 true,
                 true,
                 0,
@@ -522,9 +523,9 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        let test = the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one;
-        let lap = a_mark_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming;
-        assert_found(&[("MarksShareOnePage", test), ("NewMarksStopLap", lap)]);
+        let test = the_markers_of_a_busy_queue_do_not_push_out_the_timer_of_another_one;
+        let lap = a_marker_with_the_highest_key_gets_its_turn_while_lower_ones_keep_coming;
+        assert_found(&[("MarkersShareOnePage", test), ("NewMarkersStopLap", lap)]);
     }
 
     #[test]

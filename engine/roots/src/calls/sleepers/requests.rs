@@ -98,7 +98,7 @@ async fn try_cancel(
     let is_shielded = |init: &Init| by == By::Person && init.lineage.terms.role == Role::Undo;
     let how_for = |init: Option<&Init>| match init {
         Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
-        Some(init) if init.ticket().is_some_and(|ticket| !ticket.has_turn) => Cancel::AtOnce,
+        Some(init) if init.ticket().is_some_and(|ticket| !ticket.is_admitted) => Cancel::AtOnce,
         Some(init) if by != By::Force && can_be_told(base, init) => Cancel::AtWait,
         Some(_) | None => Cancel::AtOnce,
     };

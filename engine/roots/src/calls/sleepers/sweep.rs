@@ -1,4 +1,4 @@
-//! Deletes the marks that nobody watches, many in one record (V4 in the protocols, and K5).
+//! Deletes the markers that nobody watches, many in one record (V4 in the protocols, and K5).
 
 use std::rc::Rc;
 
@@ -9,55 +9,55 @@ use halfmoon_wire::{broken, wait};
 
 use super::keys::{end_of, list};
 use super::pages::{Page, Topic};
-use super::wakers::clear_mark;
+use super::wakers::clear_marker;
 use crate::base::Look;
 use crate::base::ops::Halt;
 use crate::calls::Calls;
 
-/// How long a mark that is still there waits for its next sweep at the least, in ns.
+/// How long a marker that is still there waits for its next sweep at the least, in ns.
 const AGAIN_AFTER_NS: u64 = 50_000_000;
 
-/// Sweeps these marks, which the page has just given out.
-pub(super) fn begin(calls: &Rc<Calls>, page: &mut Page, marks: &[Vec<u8>], now_ns: u64) {
-    if !marks.is_empty()
-        && calls.base.executor.spawn(run(Rc::clone(calls), marks.to_vec())).is_err()
+/// Sweeps these markers, which the page has just given out.
+pub(super) fn begin(calls: &Rc<Calls>, page: &mut Page, markers: &[Vec<u8>], now_ns: u64) {
+    if !markers.is_empty()
+        && calls.base.executor.spawn(run(Rc::clone(calls), markers.to_vec())).is_err()
     {
-        marks.iter().for_each(|mark| page.finish(mark, |_| now_ns + AGAIN_AFTER_NS));
+        markers.iter().for_each(|marker| page.finish(marker, |_| now_ns + AGAIN_AFTER_NS));
     }
 }
 
-async fn run(calls: Rc<Calls>, mut marks: Vec<Vec<u8>>) {
-    marks.sort_unstable();
-    if let Err(stop) = sweep(&calls, &marks).await {
-        tracing::info!(%stop, "the marks of watched objects are not deleted yet");
+async fn run(calls: Rc<Calls>, mut markers: Vec<Vec<u8>>) {
+    markers.sort_unstable();
+    if let Err(stop) = sweep(&calls, &markers).await {
+        tracing::info!(%stop, "the markers of watched objects are not deleted yet");
     }
     let (base, mut pages) = (&calls.base, calls.sleepers.pages.borrow_mut());
     let again = |tries| base.cluster_time_ns() + base.backoff_ns(tries).max(AGAIN_AFTER_NS);
     let page = pages.of(Topic::Sweep);
-    for mark in &marks {
-        page.finish(mark, again);
-        page.note_told(mark, base.cluster_time_ns());
+    for marker in &markers {
+        page.finish(marker, again);
+        page.note_told(marker, base.cluster_time_ns());
     }
     calls.sleepers.changed.notify();
 }
 
-async fn sweep(calls: &Rc<Calls>, mut marks: &[Vec<u8>]) -> Result<(), Halt> {
+async fn sweep(calls: &Rc<Calls>, mut markers: &[Vec<u8>]) -> Result<(), Halt> {
     let (look, mut unwatched, mut watched) = (Look::new(&calls.base), Vec::new(), Vec::new());
-    while let (Some(first), Some(last)) = (marks.first(), marks.last()) {
+    while let (Some(first), Some(last)) = (markers.first(), markers.last()) {
         let (from, end) = (wait::watchers(first), end_of(&wait::watchers(last)));
         let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
-        let found = Vec::from_iter(marks.iter().map_while(|mark| has_watchers(mark, &page)));
+        let found = Vec::from_iter(markers.iter().map_while(|marker| has_watchers(marker, &page)));
         // A list may end before it has come to any key.
         let found = if found.is_empty() { vec![true] } else { found };
-        let (known, rest) = marks.split_at(found.len());
-        for (mark, has_watchers) in known.iter().zip(found) {
+        let (known, rest) = markers.split_at(found.len());
+        for (marker, has_watchers) in known.iter().zip(found) {
             if has_watchers {
-                watched.push(mark)
+                watched.push(marker)
             } else {
-                unwatched.push(wait::object(mark.clone()))
+                unwatched.push(wait::object(marker.clone()))
             }
         }
-        marks = rest;
+        markers = rest;
     }
 
     let records =
@@ -65,20 +65,20 @@ async fn sweep(calls: &Rc<Calls>, mut marks: &[Vec<u8>]) -> Result<(), Halt> {
     join_all(records).await.into_iter().collect::<Result<(), _>>()?;
     drop(look);
 
-    for mark in watched {
-        if calls.sleepers.census.borrow().may_be_watched(mark) {
-            calls.sleepers.pages.borrow_mut().note_watched(mark, calls.base.cluster_time_ns());
+    for marker in watched {
+        if calls.sleepers.census.borrow().may_be_watched(marker) {
+            calls.sleepers.pages.borrow_mut().note_watched(marker, calls.base.cluster_time_ns());
         } else {
-            // The other page would not list this mark.
-            Box::pin(clear_mark(calls, mark)).await?;
+            // The other page would not list this marker.
+            Box::pin(clear_marker(calls, marker)).await?;
         }
     }
     Ok(())
 }
 
-/// Whether a list of watchers has one of this mark. `None`: it ends too early to tell.
-fn has_watchers(mark: &[u8], page: &RangePage) -> Option<bool> {
-    let prefix = wait::watchers(mark);
+/// Whether a list of watchers has one of this marker. `None`: it ends too early to tell.
+fn has_watchers(marker: &[u8], page: &RangePage) -> Option<bool> {
+    let prefix = wait::watchers(marker);
     let next = page.keys.get(page.keys.partition_point(|key| *key < prefix));
     let has_one =
         next.is_some_and(|key| key.starts_with(&prefix)) && !broken!(SweepIgnoresWatchers);
@@ -93,13 +93,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher() {
+    fn a_marker_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher() {
         let mut objects = [0, 1, 2, 3].map(|key| Object { table: "t".into(), key: [key].into() });
-        objects.sort_by_key(|object| wait::mark(object).key);
+        objects.sort_by_key(|object| wait::marker(object).key);
         let watcher = |index: usize| wait::watch(&objects[index], InstanceId(7));
         let page = RangePage { keys: vec![watcher(1)], end: watcher(3) };
 
-        let found = objects.each_ref().map(|object| has_watchers(&wait::mark(object).key, &page));
+        let found = objects.each_ref().map(|object| has_watchers(&wait::marker(object).key, &page));
         assert_eq!(found, [Some(false), Some(true), Some(false), None]);
     }
 
@@ -107,7 +107,7 @@ mod tests {
     fn each_planted_bug_is_found() {
         broken::assert_found(&[(
             "SweepIgnoresWatchers",
-            a_mark_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher,
+            a_marker_is_unwatched_only_if_the_list_has_passed_it_without_a_watcher,
         )]);
     }
 }

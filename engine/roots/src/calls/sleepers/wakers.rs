@@ -1,4 +1,4 @@
-//! Wakes the roots whose time has come, and those that watch an object with a mark. An engine wakes a root
+//! Wakes the roots whose time has come, and those that watch an object with a marker. An engine wakes a root
 //! only while the root's function has room here. So a backlog stays on disk, in a queue of that function.
 
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use halfmoon_protocol::{Stop, watch};
 use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::payload::{Init, Stored};
-use halfmoon_wire::wait::line::LineMark;
+use halfmoon_wire::wait::line::LineMarker;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
@@ -92,20 +92,22 @@ fn follow_correction(calls: &Calls, followed_ns: &mut Option<u64>) {
 /// Finds the queues that had roots before this engine started, and then counts the roots.
 async fn survey(calls: Rc<Calls>) {
     let sleepers = &calls.sleepers;
-    [Topic::Marks, Topic::Sweep].into_iter().for_each(|it| _ = sleepers.pages.borrow_mut().of(it));
+    [Topic::Markers, Topic::Sweep]
+        .into_iter()
+        .for_each(|it| _ = sleepers.pages.borrow_mut().of(it));
     sleepers.changed.notify();
 
     let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
     let in_line = (vec![wait::DUE, State::InLine as u8], end_of(&[wait::DUE]));
     let [ready, of_lines] =
-        [wait::READY, wait::LINE_MARK].map(|kind| (vec![kind], end_of(&[kind])));
+        [wait::READY, wait::LINE_MARKER].map(|kind| (vec![kind], end_of(&[kind])));
     for (mut from, end) in [times, in_line, ready, of_lines] {
         while from < end {
             let page = list_patiently(&calls, &from, &end).await;
             from = page.end;
             for topic in page.keys.iter().filter_map(|key| Topic::of(key)) {
                 sleepers.pages.borrow_mut().of(topic);
-                if !matches!(topic, Topic::LineMarks(_)) {
+                if !matches!(topic, Topic::LineMarkers(_)) {
                     from = from.max(end_of(&topic.prefix()));
                 }
             }
@@ -120,11 +122,11 @@ async fn survey(calls: Rc<Calls>) {
 /// Starts a task for each key whose time has come, as far as there is room. Returns the time until there may
 /// be more to do, in ns.
 fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
-    let Some(now_ns) = calls.time_for_turns_ns() else { return u64::MAX };
+    let Some(now_ns) = calls.time_for_admissions_ns() else { return u64::MAX };
     let mut pause_ns = u64::MAX;
 
     for (topic, page) in &mut calls.sleepers.pages.borrow_mut().all {
-        if calls.is_paused() && !matches!(topic, Topic::LineMarks(_)) {
+        if calls.is_paused() && !matches!(topic, Topic::LineMarkers(_)) {
             continue;
         }
         if let Some((from, end)) = page.begin_fill()
@@ -142,13 +144,13 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
                 (room_in(calls, queue.function, names), allowance)
             }
             Topic::Ready(function) => (room_in(calls, function, names), usize::MAX),
-            Topic::Marks | Topic::Sweep | Topic::LineMarks(_) => (usize::MAX, usize::MAX),
+            Topic::Markers | Topic::Sweep | Topic::LineMarkers(_) => (usize::MAX, usize::MAX),
         };
         let max = match topic {
-            // The marks that ripen during one sweep make the next one long.
+            // The markers that ripen during one sweep make the next one long.
             Topic::Sweep if page.under_way > 0 => continue,
             Topic::Sweep => usize::MAX - 1,
-            Topic::Times(_) | Topic::Ready(_) | Topic::Marks | Topic::LineMarks(_) => {
+            Topic::Times(_) | Topic::Ready(_) | Topic::Markers | Topic::LineMarkers(_) => {
                 room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance)
             }
         };
@@ -202,9 +204,9 @@ pub(super) fn room_for(calls: &Calls, function: &FunctionName) -> usize {
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
     let mut listed = list_patiently(&calls, &from, &end).await;
     listed.keys.retain(|key| match topic {
-        Topic::Marks => calls.sleepers.census.borrow().may_be_watched(key),
+        Topic::Markers => calls.sleepers.census.borrow().may_be_watched(key),
         Topic::Sweep => true,
-        Topic::Times(_) | Topic::Ready(_) | Topic::LineMarks(_) => Topic::of(key) == Some(topic),
+        Topic::Times(_) | Topic::Ready(_) | Topic::LineMarkers(_) => Topic::of(key) == Some(topic),
     });
     let (me, now_ns) = (calls.base.me.engine, calls.base.log.sequencer_time_ns().unwrap_or(0));
     calls.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), me, now_ns);
@@ -226,11 +228,11 @@ async fn end_doubt(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
 
 /// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
 async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>, trust: Trust) {
-    let result = match (Due::parse(&key), Ready::parse(&key), LineMark::parse(&key)) {
+    let result = match (Due::parse(&key), Ready::parse(&key), LineMarker::parse(&key)) {
         (Some(due), ..) => wake_at_time(&calls, due, trust).await,
         (_, Some(ready), _) => wake_ready(&calls.base, ready).await,
-        (.., Some(mark)) => Box::pin(queues::clear_mark(&calls, mark)).await,
-        (None, None, None) => clear_mark(&calls, &key).await,
+        (.., Some(marker)) => Box::pin(queues::clear_marker(&calls, marker)).await,
+        (None, None, None) => clear_marker(&calls, &key).await,
     };
     if let Err(stop) = &result {
         tracing::info!(%stop, "a suspended call is not woken yet");
@@ -239,9 +241,9 @@ async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>, trust: Trust) {
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
     let mut pages = calls.sleepers.pages.borrow_mut();
     let of_line =
-        pages.of(topic).pause_for_line(&key).filter(|_| matches!(topic, Topic::LineMarks(_)));
+        pages.of(topic).pause_for_line(&key).filter(|_| matches!(topic, Topic::LineMarkers(_)));
     let pause_ns = |tries| match result {
-        // The mark may be one that stays until the pause ends.
+        // The marker may be one that stays until the pause ends.
         Ok(()) if calls.is_paused() => calls.base.backoff_ns(tries).min(LOOK_EVERY_NS),
         Ok(()) => of_line.unwrap_or(SOON_NS),
         Err(_) => calls.base.backoff_ns(tries),
@@ -279,14 +281,14 @@ async fn wake_ready(base: &Rc<Base>, ready: Ready) -> Result<(), Halt> {
     watch::unmark(&look.ops, &key, look.at()).await
 }
 
-/// Wakes the roots that were suspended before a mark, and then deletes the mark (V2 in the protocols).
-pub(super) async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
-    let mark = wait::object(key.to_vec());
-    let marked_at = async |look: &Look| watch::marked_at(&look.ops, &mark, look.at()).await;
+/// Wakes the roots that were suspended before a marker, and then deletes the marker (V2 in the protocols).
+pub(super) async fn clear_marker(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
+    let marker = wait::object(key.to_vec());
+    let marked_at = async |look: &Look| watch::marked_at(&look.ops, &marker, look.at()).await;
     let Some(marked) = marked_at(&Look::new(&calls.base)).await? else { return Ok(()) };
     if broken!(UnmarkBeforeWake) {
         let look = Look::new(&calls.base);
-        watch::unmark(&look.ops, &mark, look.at()).await?;
+        watch::unmark(&look.ops, &marker, look.at()).await?;
     }
 
     let mut from = wait::watchers(key);
@@ -304,10 +306,10 @@ pub(super) async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt
     }
 
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
-    calls.sleepers.pages.borrow_mut().of(Topic::Marks).note_told(key, now_ns);
+    calls.sleepers.pages.borrow_mut().of(Topic::Markers).note_told(key, now_ns);
     let look = Look::new(&calls.base);
     if marked_at(&look).await? == Some(marked) {
-        watch::unmark(&look.ops, &mark, look.at()).await?;
+        watch::unmark(&look.ops, &marker, look.at()).await?;
     }
     Ok(())
 }
@@ -324,13 +326,13 @@ async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<b
     let ready = Topic::Ready(asleep.image.due().queue.function);
     let has_ready =
         calls.sleepers.pages.borrow().all.get(&ready).and_then(Page::first_ns).is_some();
-    // Many marks are cleared at once, and each has many watchers.
+    // Many markers are cleared at once, and each has many watchers.
     let is_too_long = is_long(&asleep.image) && !calls.base.memory.has_room(Account::CHORES, 0, 0);
     if !has_ready && !is_too_long && room_for(calls, &asleep.image.init.function) > 0 {
         return look.wake(&calls.base, asleep, Reason::Changed).await.map(|_| true);
     }
 
-    if broken!(MarkWaitsForRoom) {
+    if broken!(MarkerWaitsForRoom) {
         return Ok(false);
     }
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);

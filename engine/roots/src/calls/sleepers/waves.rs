@@ -1,7 +1,7 @@
 //! The order of a cancel of many. A holder that ends gives its place to a waiter, which may be one of those
 //! that are to be cancelled. So the roots are cancelled in *waves*, each after the one before:
 //!
-//! 1. those that wait for their turn in a line;
+//! 1. those that wait for admission in a line;
 //! 2. those that wait for such a root, as its parent or a further ancestor;
 //! 3. all others.
 
@@ -26,7 +26,7 @@ pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result
     use wait::State::{Failed, InLine, Parked, Retrying, Waiting};
     let mut waves = [awake_waiters(calls, filter), Vec::new(), Vec::new()];
     let has_waiters = !calls.sleepers.are_counted()
-        || calls.sleepers.members().values().any(|[_, waiters]| *waiters > 0);
+        || calls.sleepers.entrants().values().any(|[_, waiters]| *waiters > 0);
 
     let (searched, mut keys, mut failed) =
         (Filter { limit: SEARCHED_MAX, ..filter.clone() }, Vec::new(), Vec::new());
@@ -47,7 +47,7 @@ pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result
             }
         }
 
-        // Any further root may belong before the last wave, unless nobody waits for a turn.
+        // Any further root may belong before the last wave, unless nobody waits for admission.
         let settled = &waves[..if has_waiters { 2 } else { 3 }];
         if settled.iter().map(Vec::len).sum::<usize>() > filter.limit {
             break;
@@ -66,7 +66,7 @@ fn awake_waiters(calls: &Calls, filter: &Filter) -> Vec<InstanceId> {
             && calls.base.requested(*root).is_some_and(|it| filter.includes(&it.function))
     };
     let lines = &calls.admission.borrow().lines;
-    let waiters = lines.awake().filter(|it| it.member.is_waiter).map(|it| it.member.root);
+    let waiters = lines.awake().filter(|it| it.entrant.is_waiter).map(|it| it.entrant.root);
     waiters.filter(is_wanted).take(filter.limit + 1).collect()
 }
 

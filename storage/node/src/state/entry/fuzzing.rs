@@ -62,7 +62,7 @@ fn samples() -> Vec<Case> {
         Writer(&mut bytes).u8(PutRule::of(key) as u8).bytes(key).raw(value);
         bytes
     };
-    let note = |kind, about: &[u8]| write(&key::note(kind, 5, about), b"");
+    let reminder = |kind, about: &[u8]| write(&key::reminder(kind, 5, about), b"");
     let base = |object, value| write(&key::base(object), &Base { seq: SeqNum(5), value }.encode());
 
     let (cell, value) = (key::cell(OBJECT), key::value(OBJECT, ValueId(4)));
@@ -79,20 +79,23 @@ fn samples() -> Vec<Case> {
         vec![
             write(&cell, &[&cell_head(WriteRank::default(), true)[..], b"value"].concat()),
             write(&cell, &tombstone),
-            write(&key::tombstone_note(5, &cell, &tombstone), b""),
+            write(&key::tombstone_reminder(5, &cell, &tombstone), b""),
         ],
-        vec![base(OBJECT, BaseValue::Deleted), note(Kind::DeletionNote, &key::base(OBJECT))],
+        vec![
+            base(OBJECT, BaseValue::Deleted),
+            reminder(Kind::DeletionReminder, &key::base(OBJECT)),
+        ],
         vec![
             base(OBJECT, BaseValue::Large(ValueId(4))),
             write(&value, b"large"),
-            note(Kind::UnnamedNote, &value),
+            reminder(Kind::UnnamedReminder, &value),
         ],
-        vec![write(&result, &kept_root()), note(Kind::ExpiryNote, &result)],
+        vec![write(&result, &kept_root()), reminder(Kind::ExpiryReminder, &result)],
         vec![
             base(Part::new(0).object(), BaseValue::Inline(&deployments)),
             write(&piece_key(&HASH, 0), b"\x03\0\0\0\0\0\0\0elf"),
-            note(Kind::UnnamedNote, &key::binary(&HASH)),
-            note(Kind::NeedNote, &HASH),
+            reminder(Kind::UnnamedReminder, &key::binary(&HASH)),
+            reminder(Kind::NeedReminder, &HASH),
         ],
     ]
 }

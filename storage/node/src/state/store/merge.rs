@@ -26,7 +26,7 @@ use crate::limits::{
 };
 use crate::stagger::Stagger;
 
-/// Counts the bytes of values that were deleted, or replaced by short ones, and those of deleted notes.
+/// Counts the bytes of values that were deleted, or replaced by short ones, and those of deleted reminders.
 pub(super) struct GarbageCounter {
     /// The bytes of such values since the last merge.
     bytes: u64,
@@ -78,8 +78,8 @@ impl GarbageCounter {
         let mut shortening = Vec::new();
         for (key, new) in changes.iter().copied() {
             let len = new.map_or(0, <[u8]>::len);
-            if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
-                // A note has little more than its key. Its deletion has that key once more.
+            if new.is_none() && Kind::REMINDERS.iter().any(|kind| kind.matches(key)) {
+                // A reminder has little more than its key. Its deletion has that key once more.
                 self.bytes += 2 * key.len() as u64;
             } else if may_free_much(key, len) || embedded.large.new_pointer((key, new))?.is_some() {
                 shortening.push(((key, new), 1));

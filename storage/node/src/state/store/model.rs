@@ -112,11 +112,11 @@ impl Run {
             0 => {
                 let tombstone = cell_head(rank, false);
                 vec![
-                    (key::tombstone_note(1, &cell, &tombstone), Arc::default()),
+                    (key::tombstone_reminder(1, &cell, &tombstone), Arc::default()),
                     (cell, tombstone.into()),
                 ]
             }
-            1 => vec![(key::note(Kind::UnnamedNote, 1, &value), Arc::default())],
+            1 => vec![(key::reminder(Kind::UnnamedReminder, 1, &value), Arc::default())],
             2..4 => {
                 let Ok(same) = self.expected.get(&value);
                 vec![(value, same.unwrap_or_else(|| self.bytes(len).into()))]

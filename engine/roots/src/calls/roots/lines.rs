@@ -56,7 +56,7 @@ pub(super) fn follow_new_keys(base: &Base, root: &Root) {
     }
 }
 
-/// Lets a root enter its line, and suspends it until its turn. Returns if that has met a conflict.
+/// Lets a root enter its line, and suspends it until its admission. Returns if that has met a conflict.
 pub(super) async fn wait_in_line(
     base: &Base,
     root: &Root,
@@ -74,7 +74,8 @@ pub(super) async fn wait_in_line(
     waited
 }
 
-/// Whether an attempt of a holder counts towards the rate of its line. The turn has counted for the first.
+/// Whether an attempt of a holder counts towards the rate of its line. The admission has counted for the
+/// first.
 pub(super) fn is_repeated(base: &Base, root: &Root) -> bool {
     // A rival sends no side effect, and neither does a root that has moved while they run.
     (root.attempts() > 1 || is_inherited(base, root))
@@ -137,7 +138,7 @@ pub(crate) async fn start_at_rate(
     }
 
     let paid = calls.queues.take_paid(id);
-    // A root that was suspended between its turn and its start has no time any more.
+    // A root that was suspended between its admission and its start has no time any more.
     let is_first_start = root.attempts() <= 1
         && attempt.carried().journals.is_empty()
         && attempt.carried().pieces.is_empty()
