@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use crate::orders::{Acknowledged, check, send};
-use crate::support::{Dev, HALFMOON, Scratch, block_on, freeze, halfmoon, process_of};
+use crate::support::{Dev, Scratch, block_on, example, freeze, halfmoon, process_of};
 use crate::waiting::{until, until_changed};
 
 fn store(data: &Path) -> FileStore {
@@ -49,7 +49,7 @@ fn a_standby_takes_over_from_a_killed_sequencer_which_returns_as_a_standby() {
     let data = scratch.path("data");
     let dev = Dev::start(&data);
     let store = store(&data);
-    dev.deploy(*HALFMOON);
+    dev.deploy(&example("counted_orders"));
 
     let acknowledged = Acknowledged::default();
     block_on(async {
@@ -84,7 +84,7 @@ fn a_sequencer_that_resumes_after_a_takeover_does_no_harm() {
     let data = scratch.path("data");
     let dev = Dev::start(&data);
     let store = store(&data);
-    dev.deploy(*HALFMOON);
+    dev.deploy(&example("counted_orders"));
 
     let acknowledged = Acknowledged::default();
     block_on(async {
