@@ -16,7 +16,7 @@ struct Order {
 /// Counts how often an order is processed.
 fn order(ctx: &mut Ctx, Order { id }: Order) -> Result<u32> {
     let count = ORDERS.get(ctx, &id)?.unwrap_or(0) + 1;
-    ORDERS.put(ctx, &id, &count)?;
+    ORDERS.put(ctx, &id, count)?;
     Ok(count)
 }
 
