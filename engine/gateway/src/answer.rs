@@ -197,9 +197,9 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
         Invoked::Unavailable(why) => Problem::unavailable(why).into_response(),
     };
 
-    set_header(response.headers_mut(), INSTANCE, &id.to_string());
+    set_header(response.headers_mut(), INSTANCE, id.to_string());
     if is_expected_error {
-        set_header(response.headers_mut(), EXPECTED_ERROR, "true");
+        response.headers_mut().insert(EXPECTED_ERROR, HeaderValue::from_static("true"));
     }
     response
 }
@@ -224,7 +224,7 @@ fn ended_invocation(ended: Ended, cursor: SeqNum, appends: &Appends) -> Response
         by_kind.push_str(kind);
         by_kind.push_str(itoa::Buffer::new().format(count));
     }
-    set_header(headers, APPENDS_BY_KIND, &by_kind);
+    set_header(headers, APPENDS_BY_KIND, by_kind);
     response
 }
 
@@ -251,7 +251,7 @@ pub(super) fn resumed_with(id: InstanceId, warning: &str) -> Response {
 fn still_running(id: InstanceId, progress: Progress) -> Response {
     let invocation = Invocation { id: id.to_string(), progress };
     let mut response = document(StatusCode::ACCEPTED, &invocation);
-    set_header(response.headers_mut(), LOCATION, &path::fill(path::INVOCATION, &invocation.id));
+    set_header(response.headers_mut(), LOCATION, path::fill(path::INVOCATION, &invocation.id));
     response
 }
 
@@ -292,8 +292,8 @@ pub(super) fn unknown_function(similar: &[String]) -> Problem {
     }
 }
 
-pub(super) fn set_header(headers: &mut HeaderMap, name: HeaderName, value: &str) {
-    if let Ok(value) = HeaderValue::from_str(value) {
+pub(super) fn set_header(headers: &mut HeaderMap, name: HeaderName, value: String) {
+    if let Ok(value) = HeaderValue::try_from(value) {
         headers.insert(name, value);
     }
 }

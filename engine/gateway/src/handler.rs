@@ -12,7 +12,7 @@ use axum::extract::Request;
 use axum::http::header::CACHE_CONTROL;
 use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
-use halfmoon_api::path;
+use halfmoon_api::{header, path};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::Wait;
 use halfmoon_wire::FunctionName;
@@ -80,8 +80,9 @@ impl Handler {
             return redirect.into_response();
         }
         routes::remove_surplus_slashes(request.uri_mut());
-        let prefix = super::prefix::of(request.headers());
-        let id = super::request_id::of(request.headers());
+        let names = [super::prefix::HEADER, header::REQUEST_ID, header::IDEMPOTENCY_KEY];
+        let [prefix, id, key] = super::headers::first_of(request.headers(), names);
+        let (prefix, id) = (prefix.and_then(super::prefix::of), super::request_id::of(id, key));
         // Pinned here, the future is not copied into each one that wraps it.
         let response = pin!(async {
             match self.calls.as_ref().zip(plain_call(&request)) {

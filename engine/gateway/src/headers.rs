@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderName, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use halfmoon_api::{header, path};
 use halfmoon_roots::trace::Caller;
 use halfmoon_wire::limits::IDEMPOTENCY_KEY_MAX_BYTES;
@@ -16,6 +16,22 @@ pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::I
 
 /// The client's place in a distributed trace.
 const TRACEPARENT: HeaderName = HeaderName::from_static(header::TRACEPARENT);
+
+/// The first value of each of these headers. A request has few headers, and lacks most of those that are
+/// asked for. So one pass costs less than the hash of each name.
+pub(super) fn first_of<'a, const N: usize>(
+    headers: &'a HeaderMap,
+    names: [&str; N],
+) -> [Option<&'a HeaderValue>; N] {
+    let mut values = [None; N];
+    for (name, value) in headers {
+        let name = name.as_str();
+        if let Some(index) = names.iter().position(|wanted| *wanted == name) {
+            values[index].get_or_insert(value);
+        }
+    }
+    values
+}
 
 /// Reads what the headers say of the client's trace.
 pub(super) fn trace_of(headers: &HeaderMap) -> Caller {

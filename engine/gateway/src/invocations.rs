@@ -97,7 +97,7 @@ fn relay(id: InstanceId, reply: Reply) -> Response {
             response.headers_mut().insert(name, value.clone());
         }
     }
-    answer::set_header(response.headers_mut(), answer::INSTANCE, &id.to_string());
+    answer::set_header(response.headers_mut(), answer::INSTANCE, id.to_string());
     response
 }
 
@@ -465,7 +465,7 @@ fn answer_status(
         Some(json) => answer::with_result(&invocation, json),
         None => answer::document(StatusCode::OK, &invocation),
     };
-    answer::set_header(response.headers_mut(), answer::INSTANCE, &id.to_string());
+    answer::set_header(response.headers_mut(), answer::INSTANCE, id.to_string());
     response
 }
 

@@ -189,7 +189,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
     caller.withhold_in_outcome(&mut outcome);
     let mut response = answer::invocation(id, outcome);
     if let Some(timing) = timing {
-        answer::set_header(response.headers_mut(), SERVER_TIMING, &timing);
+        answer::set_header(response.headers_mut(), SERVER_TIMING, timing);
     }
     // The main thread has counted a result.
     if response.status().is_success() {

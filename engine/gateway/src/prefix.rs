@@ -1,14 +1,14 @@
 //! A proxy may serve an engine below a path, which it removes from requests. It names that path in a header.
 
 use axum::http::header::LOCATION;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 
-static FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+pub(super) const HEADER: &str = "x-forwarded-prefix";
 
 /// The prefix of a request. Anything but a plain path is ignored, because it could lead to another host.
-pub(super) fn of(headers: &HeaderMap) -> Option<String> {
-    let prefix = headers.get(&FORWARDED_PREFIX)?.to_str().ok()?.trim_end_matches('/');
+pub(super) fn of(header: &HeaderValue) -> Option<String> {
+    let prefix = header.to_str().ok()?.trim_end_matches('/');
     let is_plain =
         prefix.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte));
     (is_plain && prefix.starts_with('/') && !prefix.contains("//")).then(|| prefix.to_owned())

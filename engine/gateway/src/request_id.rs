@@ -1,21 +1,18 @@
 //! An answer names its request. So a client can tell it from the answer of a proxy, from one to another
 //! request, and from one that was cut.
 
-use axum::http::{HeaderMap, HeaderName, HeaderValue};
+use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use halfmoon_api::header;
 use halfmoon_wire::limits::IDEMPOTENCY_KEY_MAX_BYTES;
 use hyper::body::Body as _;
 
-use super::headers::IDEMPOTENCY_KEY;
-
-const REQUEST_ID: HeaderName = HeaderName::from_static(header::REQUEST_ID);
 const IN_REPLY_TO: HeaderName = HeaderName::from_static(header::IN_REPLY_TO);
 
 /// The id of a request. Earlier clients send none. Their key stands for it, so that no other client takes
 /// their answer for that of an earlier engine.
-pub(super) fn of(headers: &HeaderMap) -> Option<HeaderValue> {
-    let id = headers.get(REQUEST_ID).or_else(|| headers.get(IDEMPOTENCY_KEY))?;
+pub(super) fn of(id: Option<&HeaderValue>, key: Option<&HeaderValue>) -> Option<HeaderValue> {
+    let id = id.or(key)?;
     // A clone would keep the buffer of the connection for as long as the call waits.
     HeaderValue::from_bytes(id.as_bytes()).ok().filter(|id| id.len() <= IDEMPOTENCY_KEY_MAX_BYTES)
 }

@@ -10,12 +10,13 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use axum::http::header::{ACCEPT_ENCODING, ACCEPT_LANGUAGE, HOST, ORIGIN, USER_AGENT};
+use axum::http::header::{HOST, ORIGIN};
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderValue};
 
-const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
-const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
+use crate::headers::first_of;
+
+const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
 /// The host names under which browsers may use a node without tokens, besides those that no other site can
 /// have: addresses, `localhost`, and names without a dot.
@@ -45,14 +46,14 @@ impl AllowedHosts {
             return Ok(());
         }
 
-        let authority = text(headers, HOST).unwrap_or_default();
+        let authority = headers.get(HOST).map(text).unwrap_or_default();
         let host = host_of(authority).unwrap_or_else(|| authority.to_owned());
         if !is_local(&host) && !self.0.contains(&host) {
             return Err(OtherSite::Name(host));
         }
 
-        let origin = text(headers, ORIGIN);
-        let is_own_page = match (text(headers, SEC_FETCH_SITE), origin) {
+        let origin = headers.get(ORIGIN).map(text);
+        let is_own_page = match (headers.get(SEC_FETCH_SITE).map(text), origin) {
             // `none` means that the user has typed the address.
             (Some(site), _) => matches!(site, "same-origin" | "none"),
             // Browsers send that header only over HTTPS, and to their own machine.
@@ -69,15 +70,23 @@ impl AllowedHosts {
 /// Whether a browser may have sent a request. Over plain HTTP, a GET has neither `Origin` nor `Sec-Fetch-…`.
 /// But it has `Accept-Language` and `Accept-Encoding`, which a page cannot remove.
 fn may_be_of_browser(headers: &HeaderMap, address: IpAddr) -> bool {
-    let has = |name| headers.contains_key(name);
-    let is_named_like_one = match text(headers, USER_AGENT) {
+    let names = [
+        "user-agent",
+        "accept-encoding",
+        "accept-language",
+        "sec-fetch-mode",
+        SEC_FETCH_SITE,
+        "origin",
+    ];
+    let [agent, encoding, language, mode, site, origin] = first_of(headers, names);
+    let is_named_like_one = match agent.map(text) {
         Some(agent) => agent.starts_with("Mozilla/") && !agent.contains("PowerShell"),
         // A foreign name seldom leads to a loopback address, so there a doubt is enough.
-        None => address.is_loopback() && has(ACCEPT_ENCODING),
+        None => address.is_loopback() && encoding.is_some(),
     };
     // Node.js sends a language, too, and `Sec-Fetch-Mode` alone, which no page can do.
-    let has_language = has(ACCEPT_LANGUAGE) && !has(SEC_FETCH_MODE);
-    has(ORIGIN) || has(SEC_FETCH_SITE) || has_language || is_named_like_one
+    let has_language = language.is_some() && mode.is_none();
+    origin.is_some() || site.is_some() || has_language || is_named_like_one
 }
 
 /// Whether no other site can have this host.
@@ -88,8 +97,8 @@ fn is_local(host: &str) -> bool {
 }
 
 /// The value of a header. One that is not ASCII equals no name, and is not local.
-fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
-    headers.get(name).map(|value| value.to_str().unwrap_or("…."))
+fn text(value: &HeaderValue) -> &str {
+    value.to_str().unwrap_or("….")
 }
 
 fn without_scheme(url: &str) -> &str {

@@ -274,7 +274,7 @@ fn respond(id: InstanceId, outcome: Invoked, has_right: bool) -> Response {
     let headers = response.headers_mut();
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    answer::set_header(headers, answer::INSTANCE, &id.to_string());
+    answer::set_header(headers, answer::INSTANCE, id.to_string());
     response
 }
 
