@@ -146,7 +146,7 @@ impl Calls {
 fn plain_call(request: &Request) -> Option<(FunctionName, Wait)> {
     let name_in = |(before, after): (&str, &str)| {
         let name = request.uri().path().strip_prefix(before)?.strip_suffix(after)?;
-        let name = match name.split_once(path::BEFORE_KEY) {
+        let name = match super::headers::split_at_key(name) {
             Some((name, key)) if !key.contains('/') => name,
             Some(_) | None => name,
         };

@@ -71,9 +71,7 @@ impl Key {
         let beside = Self::beside_path(headers, uri.query())?;
         let (before_verb, _) = uri.path().rsplit_once('/').unwrap_or_default();
         let below_functions = before_verb.get(path::FUNCTIONS.len() + 1..).unwrap_or_default();
-        let Some((_, digits)) = below_functions.split_once(path::BEFORE_KEY) else {
-            return Ok(beside);
-        };
+        let Some((_, digits)) = split_at_key(below_functions) else { return Ok(beside) };
 
         let place = "the key in the path";
         let sent = hex::decode(digits).map_err(|_| {
@@ -126,6 +124,13 @@ impl Key {
     }
 }
 
+/// Splits the part of a path between `functions/` and the verb into a name and the digits of a key, if it
+/// has a key.
+pub(super) fn split_at_key(part: &str) -> Option<(&str, &str)> {
+    // Most parts have no slash, and that is quicker to see.
+    part.contains('/').then(|| part.split_once(path::BEFORE_KEY))?
+}
+
 /// Checks an idempotency key. `place` says where the request has it.
 pub(super) fn check_key(place: impl Display, key: Vec<u8>) -> Result<Vec<u8>, Problem> {
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_MAX_BYTES {
@@ -147,7 +152,8 @@ pub(super) fn value<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,
 ) -> Result<Option<&'a [u8]>, Problem> {
-    let mut values = headers.get_all(name).iter().map(|value| value.as_bytes().trim_ascii());
+    let named = headers.iter().filter(|(other, _)| *other == name);
+    let mut values = named.map(|(_, value)| value.as_bytes().trim_ascii());
     let Some(first) = values.next() else { return Ok(None) };
     if values.any(|other| other != first) {
         return Err(Problem::bad_request(format!("{name} was sent twice, with different values")));
@@ -156,10 +162,14 @@ pub(super) fn value<'a>(
 }
 
 /// The value of a header that is a word or a number, without quotes.
-pub(super) fn word(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Problem> {
-    let Some(value) = value(headers, name)? else { return Ok(None) };
-    let word = unquote(value).unwrap_or_else(|| value.to_vec());
-    Ok(Some(String::from_utf8_lossy(word.trim_ascii()).into_owned()))
+pub(super) fn word<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<Cow<'a, str>>, Problem> {
+    Ok(value(headers, name)?.map(|value| match unquote(value) {
+        Some(word) => String::from_utf8_lossy(word.trim_ascii()).into_owned().into(),
+        None => String::from_utf8_lossy(value),
+    }))
 }
 
 /// The value of a header that is a whole number. A number that does not fit into 64 bits counts as the
