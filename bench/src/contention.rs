@@ -3,6 +3,7 @@
 
 mod command;
 mod functions;
+mod verdict;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub use command::Arguments;
 pub(crate) use command::run;
 pub(crate) use functions::add_to;
 use functions::{DISPATCHED, Order};
+use verdict::Verdict;
 
 /// The namespace of the benchmark's functions.
 const NAMESPACE: &str = "contention";
@@ -100,27 +102,16 @@ struct Objects {
 }
 
 impl Load {
-    /// Whether each call took effect exactly once.
-    const fn is_exact(&self) -> bool {
-        self.failed == 0 && self.happened == self.succeeded
-    }
-}
-
-impl Pair {
-    /// Whether each call took effect exactly once.
-    const fn is_exact(&self) -> bool {
-        self.one.is_exact() && self.many.is_exact()
+    const fn verdict(&self) -> Verdict {
+        Verdict::of(self.succeeded, self.failed, self.happened)
     }
 }
 
 impl Round {
-    /// Whether each call took effect exactly once.
-    const fn is_exact(&self) -> bool {
+    const fn verdicts(&self) -> [Verdict; 4] {
         let Self { counter, orders, dispatched, checkout, .. } = self;
-        counter.is_exact()
-            && checkout.is_exact()
-            && orders.is_exact()
-            && *dispatched == orders.succeeded
+        let of_spawned = Verdict::of(orders.succeeded, orders.failed, *dispatched);
+        [counter.verdict(), orders.verdict(), of_spawned, checkout.verdict()]
     }
 }
 
@@ -300,7 +291,7 @@ async fn invoke(
 ) -> anyhow::Result<Bytes> {
     let client = gateways.client(engine).context("the engine is down")?;
     let call = Request::invoke(&format!("{NAMESPACE}.{function}"), input.to_string());
-    let outcome = client.ask(&call.linearizable().timeout(CALL_WITHIN)).await;
+    let outcome = client.ask(&call.linearizable().deadline(CALL_WITHIN)).await;
     Ok(returned(outcome.with_context(|| function.to_owned())?)?.result)
 }
 

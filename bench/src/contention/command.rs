@@ -8,7 +8,7 @@ use halfmoon_cluster::output::print;
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Load, Objects, Pair, Round, compare, compare_objects, run_rounds};
+use super::{Load, Objects, Pair, Round, Verdict, compare, compare_objects, run_rounds};
 use crate::cluster::{Local, Shape, run_until_interrupted};
 use crate::early_end;
 use crate::report::exit_code;
@@ -58,19 +58,20 @@ pub struct Arguments {
 
 pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let (rounds, pairs, objects) = measure(options, common)?;
-    let is_exact = rounds.iter().all(Round::is_exact)
-        && pairs.iter().all(Pair::is_exact)
-        && objects.iter().all(|it| it.one.is_exact() && it.many.is_exact());
+    let verdict = (rounds.iter().flat_map(Round::verdicts))
+        .chain(pairs.iter().flat_map(|it| [it.one.verdict(), it.many.verdict()]))
+        .chain(objects.iter().flat_map(|it| [it.one.verdict(), it.many.verdict()]))
+        .fold(Verdict::Exact, Verdict::max);
     let objects = Vec::from_iter(
         [1, ENGINES].into_iter().filter_map(|engines| one_to_many(&objects, engines)),
     );
     if options.json {
-        early_end::print_json(as_json(options, &rounds, ratio(&pairs), &objects, is_exact));
+        early_end::print_json(as_json(options, &rounds, ratio(&pairs), &objects, verdict));
     } else {
         objects.iter().for_each(print_one_to_many);
-        show(options, ratio(&pairs), is_exact);
+        show(options, ratio(&pairs), verdict);
     }
-    Ok(exit_code(is_exact))
+    Ok(exit_code(verdict == Verdict::Exact))
 }
 
 /// Runs the loads on a new cluster. Returns a round for each number of clients, and the pairs of measurements
@@ -155,8 +156,8 @@ fn print_one_to_many(
     ));
 }
 
-/// Prints the summary. `is_exact` says whether each call took effect exactly once.
-fn show(options: &Arguments, ratio: Option<f64>, is_exact: bool) {
+/// Prints the summary.
+fn show(options: &Arguments, ratio: Option<f64>, verdict: Verdict) {
     if let Some(ratio) = ratio {
         print(&format!(
             "{MANY_CLIENTS} clients change one counter {ratio:.2} times as fast as 1 (median of pairs, in \
@@ -167,10 +168,7 @@ fn show(options: &Arguments, ratio: Option<f64>, is_exact: bool) {
         "durability: flush; transport: {}; two engines; all roles on this machine",
         options.local.settings.transport.on_one_machine()
     ));
-    print(match is_exact {
-        true => "every call happened exactly once",
-        false => "NOT every call happened exactly once",
-    });
+    print(verdict.text());
 }
 
 fn as_json(
@@ -178,13 +176,13 @@ fn as_json(
     rounds: &[Round],
     ratio: Option<f64>,
     objects: &[OneToMany],
-    is_exact: bool,
+    verdict: Verdict,
 ) -> serde_json::Value {
     json!({
         "rounds": rounds,
         "ratio_64_to_1": ratio,
         "one_object_to_many": objects,
-        "exact": is_exact,
+        "exact": verdict.is_exact(),
         "engines": ENGINES,
         "durability": "flush",
         "transport": options.local.settings.transport.on_one_machine(),
