@@ -23,8 +23,8 @@ use crate::early_end::in_rounds;
 use crate::load::{Slowest, closed_loop, quantile_ms};
 pub use command::Arguments;
 pub(crate) use command::run;
+use functions::Order;
 pub(crate) use functions::add_to;
-use functions::{DISPATCHED, Order};
 use verdict::Verdict;
 
 /// The namespace of the benchmark's functions.
@@ -37,8 +37,6 @@ const STUCK_AFTER: Duration = Duration::from_secs(20);
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How often one client is compared with many. The speed of a machine varies, so the median is used.
 const PAIRS: u32 = 5;
-/// The item that is in all orders.
-const BEST_SELLER: &str = "best-seller";
 /// The number of other items in an order.
 const OTHER_ITEMS: u64 = 4;
 /// The number of items from which the other items are chosen.
@@ -128,8 +126,6 @@ async fn run_rounds(
     warm_up(gateways).await?;
 
     let mut rounds = Vec::new();
-    // The totals of all earlier rounds.
-    let (mut sold_before, mut dispatched_before) = (0, 0);
     in_rounds(clients.len().try_into()?, async |number| {
         let number = number as usize - 1;
         let clients = clients[number];
@@ -138,24 +134,15 @@ async fn run_rounds(
 
         let purchase = move |client, call| ("purchase", json!(order(number, client, call)));
         let mut orders = load(gateways, clients, lasting, purchase).await;
-        let sold = count(gateways, "taken", BEST_SELLER).await?;
-        orders.happened = sold - sold_before;
-        let expected = dispatched_before + orders.succeeded;
-        let dispatched = wait_for_dispatched(gateways, expected).await?;
+        orders.happened = count(gateways, "taken", &best_seller(number)).await?;
+        let dispatched = wait_for_dispatched(gateways, number, orders.succeeded).await?;
 
         let item = counter_name.clone();
         let buy = move |client, _| ("checkout", json!([format!("customer-{client}"), item]));
         let mut checkout = load(gateways, clients, lasting, buy).await;
         checkout.happened = count(gateways, "taken", &counter_name).await?;
 
-        let round = Round {
-            clients,
-            counter,
-            orders,
-            dispatched: dispatched - dispatched_before,
-            checkout,
-        };
-        (sold_before, dispatched_before) = (sold, dispatched);
+        let round = Round { clients, counter, orders, dispatched, checkout };
         say(&round);
         rounds.push(round);
         Ok(())
@@ -230,14 +217,25 @@ async fn warm_up(gateways: &Arc<Gateways>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The item that is in all orders of a round. Rounds share no count, because a call without an answer can
+/// take effect during a later round.
+fn best_seller(round: usize) -> String {
+    format!("best-seller-{round}")
+}
+
+/// The counter of a round's dispatched orders.
+fn dispatched_counter(round: usize) -> String {
+    format!("dispatched-{round}")
+}
+
 /// The order that a client places with its call of this number.
 fn order(round: usize, client: u32, call: u64) -> Order {
-    let mut items = vec![BEST_SELLER.to_owned()];
+    let mut items = vec![best_seller(round)];
     for index in 0..OTHER_ITEMS {
         let item = (u64::from(client) * 7 + call * OTHER_ITEMS + index) % ITEMS;
         items.push(format!("item-{item:03}"));
     }
-    Order { id: format!("{round}-{client}-{call}"), items }
+    Order { id: format!("{round}-{client}-{call}"), items, counter: dispatched_counter(round) }
 }
 
 /// Runs clients that each send the next call when they have the answer to the last one. `next_call` returns
@@ -302,11 +300,15 @@ async fn count(gateways: &Gateways, function: &str, input: &str) -> anyhow::Resu
 }
 
 /// Waits until this many orders are dispatched, or until their number stops growing. Returns the number.
-async fn wait_for_dispatched(gateways: &Gateways, expected: u64) -> anyhow::Result<u64> {
+async fn wait_for_dispatched(
+    gateways: &Gateways,
+    round: usize,
+    expected: u64,
+) -> anyhow::Result<u64> {
     let mut last_count = 0;
     let mut last_progress = Instant::now();
     loop {
-        let count = count(gateways, "tally", DISPATCHED).await?;
+        let count = count(gateways, "tally", &dispatched_counter(round)).await?;
         if count > last_count {
             (last_count, last_progress) = (count, Instant::now());
         }

@@ -11,8 +11,6 @@ const COUNTERS: &str = "tallies";
 const TAKEN: &str = "taken";
 /// The table of orders, by id.
 const ORDERS: &str = "contended_orders";
-/// The name of the counter of dispatched orders.
-pub(super) const DISPATCHED: &str = "dispatched";
 /// The state of an order whose items are taken.
 const ORDER_TAKEN: &str = "taken";
 /// The state of an order that was sent out.
@@ -26,6 +24,8 @@ const PREPARATION: Duration = Duration::from_millis(5);
 pub(super) struct Order {
     pub(super) id: String,
     pub(super) items: Vec<String>,
+    /// The counter that counts the order when it is dispatched.
+    pub(super) counter: String,
 }
 
 /// Adds the tables and functions to an application.
@@ -61,7 +61,7 @@ fn purchase(ctx: &mut Ctx, order: Order) -> Result<()> {
         }
         txn.write(ORDERS, &order.id, ORDER_TAKEN)
     })?;
-    ctx.spawn("dispatch", serde_json::to_vec(&order.id)?).map(drop)
+    ctx.spawn("dispatch", serde_json::to_vec(&(&order.id, &order.counter))?).map(drop)
 }
 
 /// Prepares an order for [`PREPARATION`]. Then reads a setting, and changes the customer and the stock of one
@@ -78,14 +78,14 @@ fn checkout(ctx: &mut Ctx, (customer, item): (String, String)) -> Result<()> {
 }
 
 /// Marks the order as dispatched, and adds one to the counter of dispatched orders.
-fn dispatch(ctx: &mut Ctx, id: String) -> Result<()> {
+fn dispatch(ctx: &mut Ctx, (id, counter): (String, String)) -> Result<()> {
     ctx.transaction(|txn| {
         if txn.read(ORDERS, &id)?.as_deref() != Some(ORDER_TAKEN.as_bytes()) {
             return Err("this order does not exist, or has already been dispatched".into());
         }
         txn.write(ORDERS, &id, ORDER_DISPATCHED)?;
-        let count = number(txn.read(COUNTERS, DISPATCHED)?.as_deref());
-        txn.write(COUNTERS, DISPATCHED, (count + 1).to_string())
+        let count = number(txn.read(COUNTERS, &counter)?.as_deref());
+        txn.write(COUNTERS, &counter, (count + 1).to_string())
     })
 }
 
