@@ -68,7 +68,7 @@ pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
 /// Makes the wheels, and installs them as a user does. Returns the command that they have brought.
 pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
     let training = pgo::Training::default();
-    wheels(&Arguments { profile: "release".to_owned(), training })?;
+    once_per_run("wheels", || wheels(&Arguments { profile: "release".to_owned(), training }))?;
 
     let environment = folder().join("installed");
     let program = |name: &str| environment.join("bin").join(name);
@@ -165,19 +165,21 @@ fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Ta
     if let Some(why) = why_unavailable() {
         return Ok(Tally::skip(NAME, why));
     }
-    match install_once() {
+    match once_per_run("sdk", install) {
         Ok(()) => checks(),
         Err(why) => Ok(Tally::judged(NAME, Err(why))),
     }
 }
 
-/// Stages use the SDK side by side. So only the first one of a run installs it.
-fn install_once() -> anyhow::Result<()> {
+/// Several stages need the SDK and the wheels, some of them side by side. Only the first one of a run makes
+/// each.
+fn once_per_run(name: &str, make: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     fs::create_dir_all(folder())?;
-    let (lock, stamp) = (fs::File::create(folder().join("lock"))?, folder().join("installed-by"));
+    let lock = fs::File::create(folder().join(format!("{name}.lock")))?;
     lock.lock()?;
+    let stamp = folder().join(format!("{name}.made-by"));
     if !fs::read_to_string(&stamp).is_ok_and(|run| run == run::id()) {
-        install()?;
+        make()?;
         fs::write(stamp, run::id())?;
     }
     Ok(())
