@@ -4,13 +4,13 @@
 serve() {
     $HALFMOON bench transport --serve 10.9.0.2:7102 >"/srv/$1.log" &
     server=$!
-    until [ -s "/srv/$1.log" ] || ! kill -0 $server; do sleep 0.2; done
+    until [ -s "/srv/$1.log" ] || ! kill -0 $server; do pause 0.2; done
     cue "serves-$1"
 }
 
 # Waits until the server has ended. It would wait for ever if the other machine has failed.
 await_server() {
-    while kill -0 $server 2>/dev/null && [ ! -e $CUES/over ]; do sleep 0.5; done
+    while kill -0 $server 2>/dev/null && [ ! -e $CUES/over ]; do pause 0.5; done
 }
 
 # Changes one byte of what the server's check sends, again and again until the server ends. The check sends

@@ -20,6 +20,9 @@ use crate::run::{Tally, target};
 /// How long the machine may take for one check. If nothing else uses the processors, the demo takes a minute.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
+/// The beginning of each script that runs `halfmoon`.
+pub(super) const PRELUDE: &str = include_str!("prelude.sh");
+
 /// The demo with one protocol, few kills, and as many requests as emulated processors can handle.
 const DEMO_COMMAND: &str =
     "demo --transport rdma --quick --protocols halfmoon-read --segment-mib 4 --rate 20";
@@ -81,7 +84,8 @@ fn stripped(program: &str) -> anyhow::Result<PathBuf> {
 fn check(machine: &Machine, Check { name, script, judge }: &Check) -> anyhow::Result<Tally> {
     println!("$ rdma: {name}");
     let file = machine.share().join(format!("{name}.sh"));
-    fs::write(&file, format!("{MAKE_DEVICE}\n{}", script.replace("DEMO", DEMO_COMMAND)))?;
+    let script = script.replace("DEMO", DEMO_COMMAND);
+    fs::write(&file, format!("{MAKE_DEVICE}\n{PRELUDE}\n{script}"))?;
     let Outcome { status, lines } = machine.run(&file, &[], TIME_MAX)?;
     let verdict = match status {
         Some(0) => judge(&lines),

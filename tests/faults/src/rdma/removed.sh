@@ -2,17 +2,17 @@
 # nodes have closed the device.
 cd /srv
 # cluster.rs replaces the word in capitals by the subcommand `demo` with its options.
-/mnt/halfmoon DEMO --output /srv/removed >output 2>&1 &
+$HALFMOON DEMO --output /srv/removed >output 2>&1 &
 demo=$!
 tail -f output --pid $demo &
-while ! grep -q 'mix, slice 2' output && kill -0 $demo; do sleep 0.2; done
+await_line 'mix, slice 2' output $demo
 
 # Each node counts its bytes in its file `lanes.prom`. This waits until the nodes have written these files
 # again, but at most 2 s: a node writes its file only after it has sent something.
 touch mark
 checks=0
 until [ -z "$(find removed/state -name lanes.prom ! -newer mark)" ] || [ $checks = 20 ]; do
-    sleep 0.1
+    pause 0.1
     checks=$((checks + 1))
 done
 

@@ -2,14 +2,11 @@
 device 10.9.0.1 || exit 1
 etcd --data-dir /srv/etcd --listen-client-urls http://10.9.0.1:2379 \
     --advertise-client-urls http://10.9.0.1:2379 >/srv/etcd.log 2>&1 &
-while ! (: </dev/tcp/10.9.0.1/2379) 2>/dev/null; do sleep 0.5; done
+while ! (: </dev/tcp/10.9.0.1/2379) 2>/dev/null; do pause 0.5; done
 $HALFMOON dev --data-dir /srv/dev --meta $META --transport rdma --engines 1 --standbys 0 \
     --replace-after-s 0 --segment-mib 4 --port 0 >/srv/dev.log 2>&1 &
 dev=$!
-while ! grep -q '^halfmoon is up' /srv/dev.log; do
-    kill -0 $dev || { tail -n 60 /srv/dev.log; exit 1; }
-    sleep 0.5
-done
+await_line '^halfmoon is up' /srv/dev.log $dev || { tail -n 60 /srv/dev.log; exit 1; }
 cue founded
 await joined
 # Two of the three storage nodes move to the other machine. From then on, no append is durable without that
@@ -23,11 +20,9 @@ $HALFMOON demo --cluster $META --protocols halfmoon-read --quick --rate 10 --res
 demo=$!
 tail -f /srv/demo.log --pid $demo &
 tail=$!
-# Waits until the demo has printed a text, or has ended.
-await_output() { while ! grep -q "$1" /srv/demo.log && kill -0 $demo 2>/dev/null; do sleep 0.5; done; }
-await_output 'mix, slice 2'
+await_line 'mix, slice 2' /srv/demo.log $demo
 cue storage
-await_output 'kills under'
+await_line 'kills under' /srv/demo.log $demo
 # Each machine has a sequencer, and both are killed, because either one may be active.
 kill_node sequencer 10
 sleep 5

@@ -17,8 +17,8 @@ keep storage 103 --segment-mib 4 &
 keep engine 31 --http 10.9.0.2:0 &
 keep sequencer 11 --standby &
 checks=0
-while [ "$($HALFMOON node list --meta $META | grep -Ec '^ *(102|103|31|11) ')" -lt 4 ] && [ $checks -lt 60 ]; do
-    sleep 1
+while [ "$($HALFMOON node list --meta $META | grep -Ec '^ *(102|103|31|11) ')" -lt 4 ] && [ $checks -lt 30 ]; do
+    pause 5
     checks=$((checks + 1))
 done
 cue joined

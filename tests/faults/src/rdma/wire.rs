@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::cluster::{check_audit, number, program};
+use super::cluster::{PRELUDE, check_audit, number, program};
 use super::machine::{Machine, Outcome};
 use super::{Image, bench, image};
 use crate::run::{Tally, has, target};
@@ -18,7 +18,7 @@ const SCRIPTS: [&str; 2] = [include_str!("wire-a.sh"), include_str!("wire-b.sh")
 /// The prefixes of the lines that the machines print.
 const PREFIXES: [&str; 2] = ["a: ", "b: "];
 
-/// The beginning of both scripts.
+/// What both scripts have after the [`PRELUDE`].
 const COMMON: &str = include_str!("wire.sh");
 
 /// Both machines have this folder. Each script makes files in it, the *cues*, to tell the other script how
@@ -55,7 +55,7 @@ fn run_machines(
     for (index, (prefix, script)) in PREFIXES.into_iter().zip(scripts).enumerate() {
         let machine = Machine::named(prefix, image.clone(), folder)?;
         let file = machine.share().join(format!("wire-{}.sh", index + 1));
-        fs::write(&file, format!("{COMMON}\n{script}"))?;
+        fs::write(&file, format!("{PRELUDE}\n{COMMON}\n{script}"))?;
         machines.push((machine, file));
     }
 

@@ -1,6 +1,5 @@
 # The common part of both machines' scripts.
 META=etcd://10.9.0.1:2379
-HALFMOON=/mnt/halfmoon
 CUES=/mnt/cues
 
 # Gives this machine an address on the wire. The link also gets an IPv6 link-local address. The pause lets the
@@ -18,7 +17,7 @@ trap 'cue over' EXIT
 
 # Waits for a cue, or until the other script has ended.
 await() {
-    until [ -e "$CUES/$1" ] || [ -e $CUES/over ]; do sleep 0.5; done
+    until [ -e "$CUES/$1" ] || [ -e $CUES/over ]; do pause 0.5; done
 }
 
 # Prints how many bytes the nodes in the folder $1 have written over RDMA, and each of their lanes. The
