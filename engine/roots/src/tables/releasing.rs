@@ -28,7 +28,8 @@ use crate::tables::{switching, walls};
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
 /// How long a stored binary is held while its workers start, in ns. That keeps the log from being trimmed, so
-/// after a longer start, the binary is stored again.
+/// after a longer start, the binary is stored again. The time that storing has taken is added: other engines
+/// need about as long to fetch the binary, and storing it again would hold the log for that time, too.
 const HELD_FOR_NS: u64 = 10_000_000_000;
 /// The most tries to append a record. A try fails if another record of the registry gets into the log first.
 pub(super) const TRIES_MAX: u32 = 16;
@@ -222,9 +223,11 @@ pub(crate) async fn deploy(
 
     let mut held = None;
     if let Some(gate) = gate {
+        let began_ns = base.now_ns();
         held = Some(store().await?);
+        let held_for_ns = HELD_FOR_NS + (base.now_ns() - began_ns);
         let mut passed = pin!(gate.pass(&base, &wanted));
-        match base.executor.timeout_at(base.now_ns() + HELD_FOR_NS, &mut passed).await {
+        match base.executor.timeout_at(base.now_ns() + held_for_ns, &mut passed).await {
             Ok(passed) => passed?,
             Err(_) => {
                 held = None;

@@ -90,6 +90,28 @@ fn a_slow_start_gets_twice_the_time_and_more_when_it_is_repeated() {
 }
 
 #[test]
+fn a_binary_is_stored_again_only_after_a_start_that_outlasts_the_storing_by_far() {
+    for (storing_s, start_s, is_stored_again) in
+        [(0, 5, false), (0, 20, true), (20, 20, false), (20, 40, true)]
+    {
+        let mut engine = TestEngine::new(app());
+        let rounds_per_s = usize::try_from(1_000_000_000 / engine.world.round_ns).unwrap();
+        (0..3).for_each(|node| engine.world.node(node).slow = storing_s * rounds_per_s);
+        let Starting { open, deployed, next } = Starting::new(&mut engine);
+        for node in 0..3 {
+            engine.world.node(node).slow = 0;
+            engine.world.node(node).store.binaries.remove(&next.version.0).unwrap();
+        }
+
+        engine.rounds(start_s * rounds_per_s);
+        open.send(()).unwrap();
+        engine.answer(deployed).unwrap();
+        let has_it = engine.world.node(0).store.binaries.contains_key(&next.version.0);
+        assert_eq!(has_it, is_stored_again, "{storing_s} s, then {start_s} s");
+    }
+}
+
+#[test]
 fn a_release_does_not_undo_a_rollback_that_has_come_during_its_start() {
     for (meanwhile, is_refused) in [(BINARY, true), (b"a new version", false)] {
         let mut engine = TestEngine::new(super::Setup { versions_kept: 1, ..app().into() });
