@@ -28,6 +28,7 @@ use anyhow::Context as _;
 use crate::build;
 use crate::run::{Tally, has, is_root};
 use crate::volume::VolumeKind;
+pub(crate) use nodes::find_faketime;
 use plan::Capabilities;
 
 /// How long faults happen by default, in seconds. Each kind of fault occurs in this time.

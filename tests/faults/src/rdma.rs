@@ -16,12 +16,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
+use crate::chaos::find_faketime;
 use crate::run::{Tally, cargo, has, target};
 pub(crate) use cluster::program;
 use cluster::{Check, DEMO, LARGE_VALUES, REMOVAL};
 pub(crate) use image::Image;
 pub(crate) use machine::command_with_own_system;
-use machine::{Machine, Outcome};
+use machine::{Clock, Machine, Outcome};
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -81,7 +82,7 @@ const FILES: &[(&str, &str)] =
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     let tally = match &arguments.script {
         Some(script) => with_machine("a script", |machine| {
-            let outcome = machine.run(script, &[], TIME_MAX)?;
+            let outcome = machine.run(script, &[], Clock::Real, TIME_MAX)?;
             Ok(Tally::of("the script", outcome.status == Some(0)))
         })?,
         None if arguments.two_machines => wire::run()?,
@@ -125,7 +126,7 @@ fn run_tests(machine: &Machine, network: &Network, filter: Option<&str>) -> anyh
     let programs = build_tests()?;
     let script = machine.share().join("tests.sh");
     std::fs::write(&script, test_script(&programs, network, filter))?;
-    let Outcome { status, lines } = machine.run(&script, &[], TIME_MAX)?;
+    let Outcome { status, lines } = machine.run(&script, &[], Clock::Real, TIME_MAX)?;
 
     let mut tally = xtask::test::cargo_tally(&lines);
     if status != Some(0) && tally.failed.is_empty() {
@@ -158,6 +159,8 @@ fn with_machine(
 pub(crate) fn missing() -> Option<String> {
     let program = PROGRAMS.iter().find(|(program, _)| !has(program));
     let missing = program.or_else(|| FILES.iter().find(|(file, _)| !Path::new(file).exists()));
+    let missing =
+        missing.or_else(|| find_faketime().is_none().then_some(&("libfaketime", "libfaketime")));
     missing.map(|(name, package)| format!("{name} is missing (package {package})"))
 }
 

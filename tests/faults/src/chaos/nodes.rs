@@ -75,7 +75,7 @@ impl Setup {
 }
 
 /// Finds the library that shifts clocks, if it is installed.
-pub(super) fn find_faketime() -> Option<PathBuf> {
+pub(crate) fn find_faketime() -> Option<PathBuf> {
     let folders =
         ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
     folders.into_iter().map(|folder| Path::new(folder).join(FAKETIME)).find(|path| path.exists())

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use super::machine::{Machine, Outcome};
+use super::machine::{Clock, Machine, Outcome};
 use super::{MAKE_DEVICE, output_of};
 use crate::build;
 use crate::run::{Tally, target};
 
-/// How long the machine may take for one check. If nothing else uses the processors, the demo takes a minute.
+/// How long the machine may take for one check. If nothing else uses the processors, the demo takes two
+/// or three minutes.
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The beginning of each script that runs `halfmoon`.
@@ -86,7 +87,7 @@ fn check(machine: &Machine, Check { name, script, judge }: &Check) -> anyhow::Re
     let file = machine.share().join(format!("{name}.sh"));
     let script = script.replace("DEMO", DEMO_COMMAND);
     fs::write(&file, format!("{MAKE_DEVICE}\n{PRELUDE}\n{script}"))?;
-    let Outcome { status, lines } = machine.run(&file, &[], TIME_MAX)?;
+    let Outcome { status, lines } = machine.run(&file, &[], Clock::Slow, TIME_MAX)?;
     let verdict = match status {
         Some(0) => judge(&lines),
         Some(status) => Err(format!("the script ended with {status}")),

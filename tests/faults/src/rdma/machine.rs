@@ -13,6 +13,7 @@ use anyhow::Context as _;
 
 use super::image::Image;
 use super::output_of;
+use crate::chaos::find_faketime;
 
 /// Memory of the machine, in MiB.
 const MEMORY_MIB: u32 = 3072;
@@ -30,6 +31,15 @@ const KERNEL_ARGUMENTS: &str = "console=ttyS0 quiet panic=-1 mitigations=off nok
 
 /// The machine's first program prints this, and then the script's exit status.
 const STATUS_LABEL: &str = "halfmoon-status=";
+
+/// How fast the clocks of a machine go.
+#[derive(Clone, Copy)]
+pub(super) enum Clock {
+    Real,
+    /// At a third of the real speed. Emulated processors are so slow that the heartbeats of an idle cluster
+    /// would use them up, and time limits that are made for real ones would end its work.
+    Slow,
+}
 
 /// An emulated machine. It can run any number of scripts, one after the other, and boots for each.
 pub(super) struct Machine {
@@ -80,10 +90,12 @@ impl Machine {
     }
 
     /// Runs a script in the machine, and prints its output. `options` are further options of qemu.
+    /// `time_max` is real time.
     pub(super) fn run(
         &self,
         script: &Path,
         options: &[&str],
+        clock: Clock,
         time_max: Duration,
     ) -> anyhow::Result<Outcome> {
         let name = script.file_name().context("the script has no name")?;
@@ -93,6 +105,12 @@ impl Machine {
         }
 
         let mut command = self.command(&name.to_string_lossy());
+        if let Clock::Slow = clock {
+            let library = find_faketime().context("libfaketime is missing")?;
+            // This is its build for programs with threads.
+            command.env("LD_PRELOAD", library.with_file_name("libfaketimeMT.so.1"));
+            command.env("FAKETIME", "+0 x0.33").env("NO_FAKE_STAT", "1");
+        }
         command.args(options).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut child = KillOnDrop(command.spawn().context("cannot run qemu")?);
         let output = child.0.stdout.take().context("qemu has no output")?;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::cluster::{PRELUDE, check_audit, number, program};
-use super::machine::{Machine, Outcome};
+use super::machine::{Clock, Machine, Outcome};
 use super::{Image, bench, image};
 use crate::run::{Tally, has, target};
 
@@ -32,12 +32,13 @@ pub(super) fn run() -> anyhow::Result<Tally> {
         Err(why) => return Ok(Tally::skip("two machines", why)),
     };
     let (program, folder) = (program()?, target().join("rdma"));
-    let run = |scripts| run_machines(&image, &program, &folder, scripts);
+    let run = |scripts, clock| run_machines(&image, &program, &folder, scripts, clock);
 
-    let verdict = run(bench::SCRIPTS)?.and_then(|outcomes| bench::judge(&outcomes));
+    let verdict = run(bench::SCRIPTS, Clock::Real)?.and_then(|outcomes| bench::judge(&outcomes));
     let mut tally = Tally::judged("rdma, bench transport between two machines", verdict);
     tally.add(if has("etcd") {
-        Tally::judged("rdma, two machines", run(SCRIPTS)?.and_then(|outcomes| judge(&outcomes)))
+        let verdict = run(SCRIPTS, Clock::Slow)?.and_then(|outcomes| judge(&outcomes));
+        Tally::judged("rdma, two machines", verdict)
     } else {
         Tally::skip("a cluster on two machines", "etcd is missing (package etcd-server)")
     });
@@ -50,6 +51,7 @@ fn run_machines(
     program: &Path,
     folder: &Path,
     scripts: [&str; 2],
+    clock: Clock,
 ) -> anyhow::Result<Result<[Outcome; 2], String>> {
     let mut machines = Vec::new();
     for (index, (prefix, script)) in PREFIXES.into_iter().zip(scripts).enumerate() {
@@ -80,8 +82,9 @@ fn run_machines(
                 sockets[1 - index].display()
             );
             let card = format!("virtio-net-pci,netdev=wire,mac=52:54:00:09:00:0{}", index + 1);
-            let run = move || machine.run(file, &["-netdev", &wire, "-device", &card], TIME_MAX);
-            scope.spawn(run)
+            scope.spawn(move || {
+                machine.run(file, &["-netdev", &wire, "-device", &card], clock, TIME_MAX)
+            })
         });
         // Collecting starts both threads before the first one is joined.
         let threads: Vec<_> = threads.collect();
