@@ -289,7 +289,7 @@ fn machine_support(etcd: bool) -> MachineSupport {
             }
         };
 
-    let clock_step = nodes::find_faketime().is_some();
+    let clock_step = find_faketime().is_some();
     if !clock_step {
         skipped.push("chaos, clock steps: no libfaketime here; install it".to_owned());
     }
