@@ -95,7 +95,8 @@ fn a_binary_is_stored_again_only_after_a_start_that_outlasts_the_storing_by_far(
         [(0, 5, false), (0, 20, true), (20, 20, false), (20, 40, true)]
     {
         let mut engine = TestEngine::new(app());
-        let rounds_per_s = usize::try_from(1_000_000_000 / engine.world.round_ns).unwrap();
+        let rounds_per_s = 10;
+        engine.world.round_ns = 100_000_000;
         (0..3).for_each(|node| engine.world.node(node).slow = storing_s * rounds_per_s);
         let Starting { open, deployed, next } = Starting::new(&mut engine);
         for node in 0..3 {
