@@ -75,7 +75,8 @@ pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
     must_run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
     let mut pip = Command::new(program("pip"));
     let wheels = fs::read_dir(target().join("wheels"))?.flatten().map(|wheel| wheel.path());
-    must_run(pip.args(["install", "--quiet"]).args(wheels))?;
+    // The folder with the wheel for clients is there, too.
+    must_run(pip.args(["install", "--quiet"]).args(wheels.filter(|path| path.is_file())))?;
     must_run(Command::new(program("python")).args(["-c", "import halfmoon._native"]))?;
     must_run(Command::new(program("halfmoon")).arg("--version"))?;
     Ok(program("halfmoon"))
