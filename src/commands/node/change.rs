@@ -105,9 +105,9 @@ fn propose(meta: &Arc<dyn MetaStore>, change: Change) -> anyhow::Result<()> {
         let has_used_disk = halfmoon_meta::disks::find(&**meta, new)?.is_some();
         anyhow::ensure!(
             has_used_disk || cluster_nodes::storage_status(&**meta, new)?.is_some(),
-            "storage node {new} does not run, and nothing was changed: start it first, with an empty \
-             data directory (`halfmoon run --role storage --node {new} --data-dir DIR --meta META`, \
-             or `halfmoon dev --spares 1`); `halfmoon node list` shows the nodes"
+            "storage node {new} does not run or is too slow to answer, and nothing was changed: if it is \
+             not started, start it with an empty data directory (`halfmoon run --role storage --node {new} \
+             --data-dir DIR --meta META`, or `halfmoon dev --spares 1`); `halfmoon node list` shows the nodes"
         );
     }
     if is_to_be_made && !matches!(change, Change::Replace { .. }) {
