@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use crate::git;
-use crate::run::{Tally, root};
+use crate::run::{Tally, Time, root};
 use crate::stages::{self, When};
 
 pub(crate) const FILE: &str = ".ci/passed.json";
@@ -28,6 +28,9 @@ const OTHER_LINES_MAX: u64 = 5000;
 pub(crate) struct Entry {
     /// The last commit on which all of it has run and passed. `None`: there is none, or it has failed since.
     passed: Option<String>,
+    /// How long that run took, with the builds that it needed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time: Option<Time>,
     /// What a later run could not try on its machine, and why.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     skipped: Vec<String>,
@@ -82,9 +85,10 @@ impl<'a> Ledger<'a> {
         let entry = entries.entry(name.to_owned()).or_default();
         entry.skipped.clone_from(&tally.skipped);
         if !tally.failed.is_empty() {
-            entry.passed = None;
+            (entry.passed, entry.time) = (None, None);
         } else if tally.skipped.is_empty() {
             entry.passed = Some(commit);
+            entry.time = tally.times.last().map(|&(_, time)| time);
         }
         fs::write(self.repository.join(FILE), serde_json::to_string_pretty(&entries)? + "\n")?;
         println!("the entry of {name} is written to {FILE}");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Instant, SystemTime};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -28,8 +28,21 @@ pub struct Tally {
     /// Checks that could not run on this machine, and why: `name: why`.
     pub skipped: Vec<String>,
     /// How long each stage took.
-    #[serde(skip)]
-    pub(crate) times: Vec<(&'static str, Duration)>,
+    pub(crate) times: Vec<(String, Time)>,
+}
+
+/// How long a stage took.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Time {
+    seconds: u64,
+    /// The time of all programs that it has run and waited for. Stages beside it hardly change this.
+    processor_seconds: u64,
+}
+
+/// The processor time of all programs that this process has waited for.
+fn processor_seconds() -> anyhow::Result<u64> {
+    let stat = procfs::process::Process::myself()?.stat()?;
+    Ok(u64::try_from(stat.cutime + stat.cstime)? / procfs::ticks_per_second())
 }
 
 impl Tally {
@@ -64,15 +77,16 @@ impl Tally {
         self.times.extend(other.times);
     }
 
-    /// Runs a stage of checks. Returns its results, with its time.
+    /// Runs a stage of checks. Returns its results, with its time. This process must run nothing beside it.
     pub(crate) fn timed(
-        name: &'static str,
+        name: &str,
         checks: impl FnOnce() -> anyhow::Result<Self>,
     ) -> anyhow::Result<Self> {
         println!("== {name}");
-        let began = Instant::now();
+        let (began, used) = (Instant::now(), processor_seconds()?);
         let mut tally = checks()?;
-        tally.times.push((name, began.elapsed()));
+        let (seconds, processor_seconds) = (began.elapsed().as_secs(), processor_seconds()? - used);
+        tally.times.push((name.to_owned(), Time { seconds, processor_seconds }));
         Ok(tally)
     }
 
@@ -104,8 +118,8 @@ impl Tally {
 
     /// Prints the time of each stage, then what was skipped, and then what failed.
     pub fn print_details(&self) {
-        for (stage, time) in &self.times {
-            println!("{:>5} s  {stage}", time.as_secs());
+        for (stage, Time { seconds, processor_seconds }) in &self.times {
+            println!("{seconds:>5} s, {processor_seconds:>5} s of processors  {stage}");
         }
         for skipped in &self.skipped {
             println!("skipped: {skipped}");

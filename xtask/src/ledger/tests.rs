@@ -65,6 +65,18 @@ fn a_stage_is_due_until_it_passes_and_again_when_its_own_files_change() {
 }
 
 #[test]
+fn an_entry_has_the_time_of_the_run_that_has_passed() {
+    let repository = Repository::new();
+    let tally = Tally::timed(STAGE, || Ok(passes())).unwrap();
+    let (_, time) = tally.times[0];
+    repository.run(|| tally);
+    assert_eq!(repository.entry().time, Some(time));
+
+    repository.run(|| Tally::failure(STAGE));
+    assert_eq!(repository.entry().time, None);
+}
+
+#[test]
 fn added_and_removed_lines_elsewhere_make_a_stage_due() {
     let repository = Repository::new();
     repository.commit("old.rs", &"old\n".repeat(2000));

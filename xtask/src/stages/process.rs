@@ -31,16 +31,14 @@ pub(crate) struct Arguments {
 /// Runs a stage, and returns its results with its time.
 pub(super) fn run(stage: &Stage) -> anyhow::Result<Tally> {
     let Stage { name, minutes, .. } = *stage;
-    Tally::timed(name, || {
-        let file = Tally::new_file()?;
-        // A build may have replaced the file of this program.
-        let mut command = Command::new("/proc/self/exe");
-        command.arg0("xtask").args(["stage", name]).arg(&file).env(run::ID, run::id());
-        Ok(match within(Duration::from_secs(minutes * 60), GRACE, &mut command)? {
-            Some(status) if status.success() => Tally::take(&file)?,
-            Some(status) => anyhow::bail!("the stage `{name}` has ended with {status}"),
-            None => Tally::judged(name, Err(format!("it has not ended within {minutes} min"))),
-        })
+    let file = Tally::new_file()?;
+    // A build may have replaced the file of this program.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("xtask").args(["stage", name]).arg(&file).env(run::ID, run::id());
+    Ok(match within(Duration::from_mins(minutes), GRACE, &mut command)? {
+        Some(status) if status.success() => Tally::take(&file)?,
+        Some(status) => anyhow::bail!("the stage `{name}` has ended with {status}"),
+        None => Tally::judged(name, Err(format!("it has not ended within {minutes} min"))),
     })
 }
 
@@ -52,7 +50,7 @@ pub(crate) fn command(Arguments { name, tally }: &Arguments) -> anyhow::Result<(
         kill_current_process_group(Signal::INT).ok();
     });
     let stage = super::all().find(|stage| stage.name == name).context("no such stage")?;
-    Ok(fs::write(tally, serde_json::to_vec(&stage.check()?)?)?)
+    Ok(fs::write(tally, serde_json::to_vec(&Tally::timed(name, || stage.check())?)?)?)
 }
 
 /// Runs a command in a new process group. `None`: it has reached the limit, and the group was ended.
