@@ -492,7 +492,7 @@ mod tests {
                    durability = \"memory-quorum\"\nsegment_mib = 4\nlog_table_mib = 9\n\
                    transport = \"tcp\"\npolling = \"busy\"\nmetrics_dir = \"m\"\n\
                    rdma_service_level = 3\nrdma_traffic_class = 104\n\
-                   drain_s = 0\nworker_memory_mib = 700\nlane_version = 12\n\
+                   drain_s = 0\nworker_memory_mib = 700\nlane_version = 13\n\
                    sandbox = \"off\"\nsandbox_read = \"/a,/b\"\nsandbox_write = \"/c\"\n\
                    keep_results_s = 60\ncollect = false\n\
                    role = \"Storage\"\nnode = 1\nlisten = \"127.0.0.1:1\"\n\

@@ -30,7 +30,6 @@ pub struct Shared {
     openers: RefCell<BTreeMap<Epoch, SocketAddr>>,
     /// When the sequencer of each epoch has ordered the log up to a position.
     ordered_at: RefCell<BTreeMap<(Epoch, SeqNum), u64>>,
-    version: Cell<u16>,
 }
 
 /// A machine that wants to be woken.
@@ -94,17 +93,6 @@ impl Shared {
     pub fn ordered_at(&self, epoch: Epoch, seq: SeqNum) -> Option<u64> {
         let ordered_at = self.ordered_at.borrow();
         ordered_at.range((epoch, seq)..=(epoch, SeqNum::MAX)).next().map(|(_, at)| *at)
-    }
-
-    /// Notes that an engine has found this lane version in the metadata store.
-    pub fn note_version(&self, version: u16) {
-        self.version.set(version.max(self.version.get()));
-    }
-
-    /// The newest lane version that an engine has found to be active.
-    #[must_use]
-    pub fn version(&self) -> u16 {
-        self.version.get()
     }
 
     /// The position up to which enough storage nodes for a quorum have folded the log. The log may begin

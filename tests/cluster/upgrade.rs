@@ -357,7 +357,7 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     );
 }
 
-/// Gives the cluster's record the lane version of 0.7.0.
+/// Gives the cluster's record a lane version that this release does not speak.
 fn make_older(store: &dyn MetaStore) {
     let found = store.get("cluster").unwrap().unwrap();
     let mut record: Value = serde_json::from_slice(&found.value).unwrap();

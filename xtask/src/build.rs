@@ -18,8 +18,8 @@ const OPTIMIZED: &[&str] = &[
     "--example=programs",
 ];
 
-/// The commit of the last release, 0.8.0.
-const LAST_RELEASE: &str = "99263d42";
+/// The commit of the last release, 0.9.0.
+const LAST_RELEASE: &str = "ae0ca259";
 
 /// The variable that names the command which `tests/cluster` runs.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";

@@ -42,9 +42,6 @@ const SMALL: u8 = 2;
 /// answer. The rest of the answer says what was wrong.
 const VERDICT: u8 = 3;
 
-/// This byte follows the region in a hello. An end of 0.8.0 asks for no verdict without it.
-const GIVES_VERDICTS: u8 = 1;
-
 /// One end of a lane.
 pub(super) struct End<T> {
     reactor: SharedReactor,
@@ -123,7 +120,7 @@ impl<T: Transport> End<T> {
 
         // The other end learns from the greeting where it may write.
         let region = end.endpoint.expose(landing.clone(), Access::Any)?;
-        end.endpoint.set_hello([&region.0.to_le_bytes()[..], &[GIVES_VERDICTS]].concat());
+        end.endpoint.set_hello(region.0.to_le_bytes().to_vec());
         end.landing = Some(landing);
         end.address = end.endpoint.listen(address)?;
         Ok(end)

@@ -257,8 +257,7 @@ impl State {
         self.read_until(deadline_ns, read).await
     }
 
-    /// The bases of the first of at most [`many::KEYS_MAX`] objects, as [`Self::base`] finds them. The lane
-    /// version has to be [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS) or later.
+    /// The bases of the first of at most [`many::KEYS_MAX`] objects, as [`Self::base`] finds them.
     ///
     /// # Errors
     /// See [`StateError`]; never `Unknown`.

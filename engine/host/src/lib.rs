@@ -216,12 +216,6 @@ pub trait Worker {
     /// from now on is new.
     fn end_replay(&self) {}
 
-    /// Whether the function, which has sent something, tells of its undo calls and asks before each side
-    /// effect. One with an SDK before 0.9.0 does not.
-    fn is_current(&self) -> bool {
-        true
-    }
-
     /// Makes room for another invocation of the same function, if the last one has ended. Returns whether
     /// there is room.
     fn vacate(&self) -> bool {

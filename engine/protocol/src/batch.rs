@@ -109,7 +109,7 @@ impl Open {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Lets this attempt make batches. Only a tree with a seed does, because older nodes cannot parse them.
+    /// Lets this attempt make batches. A tree without a seed makes none: its earlier attempts have not.
     pub fn set_batching(&mut self, batching: Batching) {
         if self.identity.mode == Mode::Halfmoon && self.identity.seed.is_some() {
             self.batching = batching;

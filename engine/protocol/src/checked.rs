@@ -110,7 +110,7 @@ impl<O: Ops> Attempt<O> {
 
     /// The read against which a write of this object is checked, if there is one.
     pub(crate) fn last_read(&self, object: Tag) -> Option<LastRead> {
-        self.reads.find(object).filter(|_| self.ops.has_checked_writes())
+        self.reads.find(object)
     }
 
     /// The condition that an object stays as it was read, if the index alone shows that it is so (CW1).
@@ -290,9 +290,9 @@ pub(crate) async fn after_change<O: Ops>(
 }
 
 /// The encoding of a callee's read set, for its Finish (CW5). It is empty if there is nothing to keep.
-pub(crate) fn for_finish(ops: &impl Ops, reads: &ReadSet) -> Vec<u8> {
+pub(crate) fn for_finish(reads: &ReadSet) -> Vec<u8> {
     let mut bytes = Vec::new();
-    if !reads.is_empty() && ops.has_checked_writes() && !broken!(FinishWithoutReads) {
+    if !reads.is_empty() && !broken!(FinishWithoutReads) {
         reads.encode(&mut Writer(&mut bytes));
     }
     bytes

@@ -534,7 +534,7 @@ impl<O: Ops> Attempt<O> {
             history.earlier.push(history.next);
         }
         history.writes = self.point.counter;
-        if self.ops.has_checked_writes() && !broken!(HistoryWithoutReadSet) {
+        if !broken!(HistoryWithoutReadSet) {
             history.read_set = self.reads.own();
         }
         let earliest_now_ns = self.ops.timestamp(self.identity.horizon, self.point.cursor).await;

@@ -109,7 +109,7 @@ pub(crate) async fn finish<O: Ops>(
     attempt.keeps_result &= !attempt.frees_key;
     let (failure, children) = (None, Vec::new());
     let trail = match needs_finish {
-        true => checked::for_finish(&attempt.ops, &outcome.reads),
+        true => checked::for_finish(&outcome.reads),
         false => Vec::new(),
     };
     let mut finish = needs_finish.then_some(Finish {

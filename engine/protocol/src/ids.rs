@@ -168,9 +168,9 @@ pub(crate) fn detached_seed(above: Seed, root: InstanceId) -> Seed {
 
 /// The id and the seed of the run that a schedule with this secret has at the time `at_ns`.
 #[must_use]
-pub fn scheduled(secret: u128, at_ns: u64, is_compared: bool) -> (InstanceId, Seed) {
+pub fn scheduled(secret: u128, at_ns: u64) -> (InstanceId, Seed) {
     let root = InstanceId(Hasher::new("halfmoon schedule").u128(secret).u64(at_ns).id());
-    (root, detached_seed(Seed { secret, is_compared, ..Seed::default() }, root))
+    (root, detached_seed(Seed { secret, is_compared: true, ..Seed::default() }, root))
 }
 
 /// The id of the root that is started when the root `failed`, which has this seed, is started again.

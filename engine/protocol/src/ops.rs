@@ -273,9 +273,6 @@ pub trait Ops {
         crate::ids::patchable(of_step, self.nonce())
     }
 
-    /// The same for the version [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS).
-    fn has_checked_writes(&self) -> bool;
-
     /// The safe point, according to the log that the local index has applied.
     fn safe_point(&self) -> SeqNum;
 

@@ -28,29 +28,23 @@ use crate::{
     switching, watch,
 };
 
-/// Whether the writes to a table go into records with more than the [`narrow`] number of tags.
-pub fn is_wide(ops: &impl Ops, table: &TableSpec) -> bool {
-    ops.has_checked_writes() && table.is_in_log()
-}
-
 /// The number of objects of a table that make so many writes.
 const fn objects_in(writes: usize, table: &TableSpec) -> usize {
     if table.watched { writes / 2 } else { writes }
 }
 
 /// The most objects of a table that [`begin_writes`] takes at once.
-fn writes_max(ops: &impl Ops, table: &TableSpec) -> usize {
-    objects_in(if is_wide(ops, table) { WIDE_WRITES_MAX } else { narrow::WRITES_MAX }, table)
+fn writes_max(table: &TableSpec) -> usize {
+    objects_in(if table.is_in_log() { WIDE_WRITES_MAX } else { narrow::WRITES_MAX }, table)
 }
 
 /// Divides writes into the parts that [`begin_writes`] takes. The values of a part have to fit into its
 /// record, unless they are few, and no feed shows them.
-pub fn parts<'a, O: Ops>(
-    ops: &O,
+pub fn parts<'a, V: Value>(
     table: &TableSpec,
-    mut writes: &'a [(Object, Option<O::Value>)],
-) -> impl Iterator<Item = &'a [(Object, Option<O::Value>)]> {
-    let max = writes_max(ops, table);
+    mut writes: &'a [(Object, Option<V>)],
+) -> impl Iterator<Item = &'a [(Object, Option<V>)]> {
+    let max = writes_max(table);
     std::iter::from_fn(move || {
         let mut bytes = 0;
         let fitting = writes.iter().take(max).enumerate().take_while(|(index, (object, value))| {
@@ -131,7 +125,7 @@ async fn begin_if<O: Ops>(
     conditions: Vec<Condition>,
 ) -> ProtocolResult<Option<Option<WriteRank>>, O> {
     let append = async |writes| change::append(ops, Body::Change { writes }, conditions, at).await;
-    assert_rule!(objects.len() <= writes_max(ops, table), "D1: a record has a tag for each object");
+    assert_rule!(objects.len() <= writes_max(table), "D1: a record has a tag for each object");
     let rank_at = |cursor| WriteRank { cursor, counter: 0, instance: InstanceId(ops.nonce()) };
     if table.effective() == Protocol::Unlogged {
         return Ok(Some(Some(rank_at(SeqNum(ops.clock_ns()))))); // U2

@@ -53,7 +53,7 @@ pub const RESERVATION_MIN_NS: u64 = 250_000_000;
 pub const TICKETS_MAX: usize = 16 * 1024;
 /// The most objects of one reservation: as many as a transaction can read and write, with their markers.
 pub const RESERVATION_OBJECTS_MAX: usize = TXN_READS_MAX + 2 * TXN_WRITES_MAX;
-/// The same before lane version 13. Older engines parse no longer claim.
+/// The same for a transaction within the [`narrow`] limits.
 pub const NARROW_OBJECTS_MAX: usize = narrow::READS_MAX + narrow::WRITES_MAX;
 
 /// The pace of an object is known after so many transactions. It is about their mean.
@@ -295,7 +295,7 @@ impl Reservations {
 
         let earlier = self.remove(arrival);
         if let Some(Ticket { request: held, .. }) = &earlier {
-            request.objects.add_within(self.claims.objects_max(), held.objects.iter());
+            request.objects.add_within(RESERVATION_OBJECTS_MAX, held.objects.iter());
         }
         let stays = |grant: &mut Tag| !request.needs_grant && self.claims.serves(*grant, &request);
         let mut left_grant = earlier.as_ref().and_then(|ticket| ticket.grant);
@@ -328,7 +328,7 @@ impl Reservations {
         let added = missing.iter().filter(|(.., held)| held.is_none()).count();
         if request.needs_grant
             || !may_go_on
-            || held.len() + added > self.claims.objects_max()
+            || held.len() + added > RESERVATION_OBJECTS_MAX
             || missing.iter().any(|(object, access, held)| {
                 self.is_taken_before(arrival, *object, *access, *held)
             })

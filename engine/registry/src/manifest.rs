@@ -358,13 +358,6 @@ impl Manifest {
         self.functions.iter().any(|function| function.queue.is_some())
     }
 
-    /// Whether a declaration needs lane version [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS).
-    #[must_use]
-    pub fn needs_safe_defaults(&self) -> bool {
-        self.functions.iter().any(|spec| spec.keep_keys_s.is_some() || spec.latest_only)
-            || self.tables.iter().any(TableDecl::has_feed)
-    }
-
     /// The name of a webhook that anybody may call, if there is one.
     #[must_use]
     pub fn public_webhook(&self) -> Option<&str> {

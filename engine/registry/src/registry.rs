@@ -644,7 +644,7 @@ pub fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> Ta
         protocol: named.unwrap_or(Protocol::HalfmoonRead).into(),
         order: declared.order.into(),
         transactional,
-        checks_writes: transactional || named.is_none(),
+        checks_writes: (transactional || named.is_none()) && !broken!(WritesUnchecked),
         watched: declared.watched,
         has_feed: declared.has_feed(),
         is_external: declared.store.is_some(),

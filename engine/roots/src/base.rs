@@ -45,7 +45,6 @@ use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
 use halfmoon_wire::payload::Lineage;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use ages::Ages;
@@ -66,11 +65,6 @@ use stores::{StoreParts, Stores};
 use tail_lease::TailLease;
 use trace::Spans;
 
-/// How long a command waits until all nodes speak a lane version, in ns. Nodes agree on a version within
-/// this time after the last one has started. If it passes, some of them run an older release.
-const AGREE_WITHIN_NS: u64 = 15_000_000_000;
-/// The pause between two looks while a command waits for that, in ns.
-const TRY_EVERY_NS: u64 = 200_000_000;
 /// The longest pause between two tries of an append before which other records have come, in ns.
 const CONFLICT_PAUSE_MAX_NS: u64 = 100_000_000;
 
@@ -220,38 +214,6 @@ impl Base {
     /// The time of the engine's own clock, which never goes back, in ns.
     pub(crate) fn now_ns(&self) -> u64 {
         self.executor.now_ns()
-    }
-
-    /// Waits a moment for a lane version to become active. `what` needs that version.
-    pub(crate) async fn require_version(&self, version: u16, what: &str) -> Result<(), NotDone> {
-        let until_ns = self.executor.now_ns() + AGREE_WITHIN_NS;
-        let mut tries = 0;
-        while !self.log.is_version_active(version) {
-            if self.executor.now_ns() >= until_ns {
-                return Err(NotDone::Refused(format!(
-                    "{what} only once all nodes speak lane version {version}; `halfmoon node list` shows \
-                     which ones do not"
-                )));
-            }
-            self.executor.sleep(self.backoff_ns(tries).min(TRY_EVERY_NS)).await;
-            tries += 1;
-        }
-        Ok(())
-    }
-
-    /// A lineage for a new root of a function, with the time for which that keeps its results.
-    pub(crate) fn lineage_for(
-        &self,
-        function: &halfmoon_registry::Function,
-        lineage: Lineage,
-    ) -> Lineage {
-        let kept_for = function.spec.kept_for().filter(|_| self.has_safe_defaults());
-        Lineage { kept_for, ..lineage }
-    }
-
-    /// Whether all nodes are known to speak the version [`SAFE_DEFAULTS`].
-    pub(crate) fn has_safe_defaults(&self) -> bool {
-        self.log.lane_version() >= SAFE_DEFAULTS
     }
 
     /// Whether the engine has applied the log up to the tail that the log had when the engine started.

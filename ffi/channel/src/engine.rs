@@ -623,12 +623,12 @@ impl EngineSide {
             .load(std::sync::atomic::Ordering::Acquire)
     }
 
-    /// Whether the worker, once it has sent something, is one that tells of undo calls, and asks before each
-    /// side effect.
+    /// Whether the worker, which has said hello, knows too old a version of the messages. Engines decline its
+    /// program.
     #[must_use]
-    pub fn is_current(&self) -> bool {
+    pub fn is_outdated(&self) -> bool {
         let word = &self.mapping.words()[crate::layout::WORKER_VERSION];
-        word.load(std::sync::atomic::Ordering::Acquire) >= crate::layout::UNDOS_VERSION.into()
+        word.load(std::sync::atomic::Ordering::Acquire) < crate::layout::MESSAGE_VERSION.into()
     }
 
     /// Whether the worker has sent something that was not taken yet.

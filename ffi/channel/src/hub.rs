@@ -15,7 +15,7 @@ use rustix::process::Pid;
 use crate::bell;
 use crate::codec::{message_buffer, parse_slot};
 use crate::layout::{
-    ENGINE_SLEEPS, Layout, TO_ENGINE, TO_WORKER, UNDOS_VERSION, WORKER_VERSION, sleep_word,
+    ENGINE_SLEEPS, Layout, MESSAGE_VERSION, TO_ENGINE, TO_WORKER, WORKER_VERSION, sleep_word,
 };
 use crate::limits::{ENTRY_MAX_BYTES, PARALLEL_REQUESTS_MAX, THREADS_MAX};
 use crate::message::{Operation, Request, Slot, ToWorker};
@@ -88,7 +88,7 @@ impl Hub {
         doorbell: OwnedFd,
         parent: Option<Pid>,
     ) -> Self {
-        mapping.words()[WORKER_VERSION].store(UNDOS_VERSION.into(), Ordering::Release);
+        mapping.words()[WORKER_VERSION].store(MESSAGE_VERSION.into(), Ordering::Release);
         let sending = Sending {
             ring: Producer::new(Arc::clone(&mapping), TO_ENGINE),
             message: message_buffer(),

@@ -38,12 +38,8 @@ pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 /// A worker names this version in its hello if it has mapped the engine's [views](crate::ViewMemory).
 pub(crate) const VIEWS_VERSION: u32 = 9;
 
-/// The oldest version of the messages that an engine may name in the header. It is that of 0.8.0.
-const ENGINE_VERSION_MIN: u32 = 10;
-
-/// From this version of the messages on, a worker sends `NoteUndo`, and asks before each side effect. It
-/// names the version in the word [`WORKER_VERSION`]. The engine also knows the operations for SQL steps.
-pub(crate) const UNDOS_VERSION: u32 = 11;
+/// The version of the messages. Each side names it in the header, and does not work with an older peer.
+pub(crate) const MESSAGE_VERSION: u32 = 11;
 
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
@@ -58,7 +54,7 @@ const CACHE_LINE_WORDS: usize = 64 / WORD;
 pub(crate) const WITHOUT_THREAD: usize = 6;
 const _: () = assert!(THREADS_MAX <= u64::BITS);
 /// Before its hello, the worker writes the newest version of the messages that it knows into this word. Those
-/// before [`UNDOS_VERSION`] leave it at 0.
+/// before version 11 leave it at 0.
 pub(crate) const WORKER_VERSION: usize = 7;
 /// The first of the seven words that have a cache line each.
 const CONTROL_WORD: usize = 512 / WORD;
@@ -138,7 +134,7 @@ pub enum LayoutError {
         ours: u32,
     },
     /// The engine does not know all messages that this program sends.
-    #[error("this program needs an engine of Halfmoon 0.8.0 or later: upgrade the cluster")]
+    #[error("this program needs an engine of Halfmoon 0.9.0 or later: upgrade the cluster")]
     OldEngine,
     /// The sizes contradict each other.
     #[error("the channel's header contradicts its size")]
@@ -186,22 +182,13 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(UNDOS_VERSION),
+            u64::from(MESSAGE_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
         }
         // The first word comes last: it says that the others are there.
         words[0].store(MAGIC, Ordering::Release);
-    }
-
-    /// Whether the engine that wrote this header knows `NoteUndo`.
-    pub(crate) fn knows_undos(mapping: &Mapping) -> bool {
-        Self::knows(mapping, UNDOS_VERSION)
-    }
-
-    fn knows(mapping: &Mapping, version: u32) -> bool {
-        mapping.words()[MESSAGE_VERSION_WORD].load(Ordering::Relaxed) >= u64::from(version)
     }
 
     /// Reads the header that the other side wrote.
@@ -216,7 +203,7 @@ impl Layout {
             return Err(LayoutError::Version { theirs: field(1), ours: LAYOUT_VERSION });
         }
 
-        if !Self::knows(mapping, ENGINE_VERSION_MIN) {
+        if field(MESSAGE_VERSION_WORD) < u64::from(MESSAGE_VERSION) {
             return Err(LayoutError::OldEngine);
         }
 

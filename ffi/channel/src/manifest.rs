@@ -21,24 +21,9 @@ pub fn find(printed: &[u8]) -> Option<&[u8]> {
     })
 }
 
-/// Whether engines decline the programs of this SDK, such as `rust 0.6.0`. They run those from 0.7.0 on.
-#[must_use]
-pub fn is_outdated(sdk: &str) -> bool {
-    let Some(("rust" | "c" | "python", release)) = sdk.split_once(' ') else { return false };
-    let minor = release.strip_prefix("0.").and_then(|rest| rest.split('.').next()?.parse().ok());
-    minor.is_some_and(|minor: u32| minor < 7)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_known_sdks_before_0_7_0_are_outdated() {
-        assert!(["rust 0.1.0", "c 0.6.9", "python 0.3.0"].into_iter().all(is_outdated));
-        let others = ["rust 0.7.0", "c 0.10.0", "python 1.2.0", "zig 0.1.0", "rust", ""];
-        assert!(!others.into_iter().any(is_outdated));
-    }
 
     #[test]
     fn the_manifest_is_found_among_anything_else() {

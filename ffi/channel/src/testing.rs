@@ -653,10 +653,8 @@ impl FakeEngine {
 
         if let OwnedOperation::SideEffectDone { result } = operation {
             let first = self.trial.as_mut().and_then(|trial| trial.first_result(attempt, &result));
-            let result = first.unwrap_or(result);
-            attempt.journal.record_side_effect(result.clone());
-            // After `Done`, an older worker makes its next side effect without asking.
-            return Ok(OwnedOutcome::Value(result));
+            attempt.journal.record_side_effect(first.clone().unwrap_or(result));
+            return Ok(first.map_or(OwnedOutcome::Done, OwnedOutcome::Value));
         }
 
         // These have no entry. So each attempt gets the present value of a secret.

@@ -273,6 +273,13 @@ impl WorkerSide {
         Ok(Self::new(sender))
     }
 
+    /// Makes this worker look like one of an SDK before 0.9.0.
+    #[cfg(feature = "testing")]
+    pub fn name_no_version(&self) {
+        let word = &self.sender.hub.mapping.words()[crate::layout::WORKER_VERSION];
+        word.store(0, std::sync::atomic::Ordering::Release);
+    }
+
     fn new(sender: Sender) -> Self {
         Self { sender, waiting: Waiting::from_env() }
     }
@@ -383,12 +390,6 @@ impl Sender {
     /// Tells all threads of the worker that no more messages will come.
     pub fn close(&self) {
         self.hub.close();
-    }
-
-    /// Whether the engine knows [`Operation::NoteUndo`].
-    #[must_use]
-    pub fn knows_undos(&self) -> bool {
-        Layout::knows_undos(&self.hub.mapping)
     }
 
     /// Sends an operation. Returns the id of its answer.

@@ -51,7 +51,6 @@ fn hold(runner: SharedRunner) -> PyResult<Held> {
 #[pyfunction]
 pub(crate) fn connect(app: &App) -> PyResult<Option<(Thread, Option<Tasks>)>> {
     let Some(side) = embed::connect_from_env(SDK).map_err(broken)? else { return Ok(None) };
-    embed::check_engine(&app.0, &side).map_err(broken)?;
     let (runner, tasks) = embed::open(&app.0, side);
     let tasks = tasks.map(Tasks::start).transpose().inspect_err(|_| runner.lacks_thread())?;
     Ok(Some((Thread::new(runner), tasks)))

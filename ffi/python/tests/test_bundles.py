@@ -88,7 +88,7 @@ def test_a_project_runs_with_its_lock_file_and_equal_input_is_one_version(
     first, second = write(tmp_path / "first", files), write(tmp_path / "second", files)
     assert "needs a lock file" in cluster.refusal(first)
 
-    lock = f"--no-index\r\nhalfmoon[dev]==0.9.0\r\nprices @ {wheel_of_prices(tmp_path).as_uri()}\r\n"
+    lock = f"--no-index\r\nhalfmoon[dev]==0.10.0\r\nprices @ {wheel_of_prices(tmp_path).as_uri()}\r\n"
     for project in (first, second):
         (project / "requirements.txt").write_text(lock, "utf-16")
     assert cluster.deploy(first, "project").call("answer", None) == ["tea", 3]

@@ -35,7 +35,7 @@ def drawn(cluster: Cluster) -> dict[str, str]:
 
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="the archives have programs for x86-64")
 @pytest.mark.parametrize("is_backup", [False, True])
-@pytest.mark.parametrize("version", range(3, 7))
+@pytest.mark.parametrize("version", range(3, 9))
 def test_a_sleeper_of_an_outdated_sdk_ends_with_its_uuids_after_a_deployment(
     version: int, is_backup: bool, tmp_path: Path
 ) -> None:

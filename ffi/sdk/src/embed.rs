@@ -25,7 +25,6 @@ use crate::mailbox::{self, Mailbox, Timer};
 use crate::ops::Ops;
 pub use crate::ops::databases::{Given, Needs, SqlStep, in_database, in_database_async};
 use crate::ops::transactions::Writes;
-pub use crate::serve::check_engine;
 use crate::serve::{Threads, conclude};
 use crate::webhook::{Request, Response, Webhook};
 use crate::{App, AsyncCtx, Ctx, Error, Function, Pending, Result, Value};

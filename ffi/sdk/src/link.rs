@@ -169,12 +169,6 @@ impl Link {
         self.port.sender().slot()
     }
 
-    /// Whether the engine keeps the last SQL step of each database. That came with `NoteUndo`.
-    #[cfg(feature = "async")]
-    pub(crate) fn knows_sql_steps(&self) -> bool {
-        self.port.sender().knows_undos()
-    }
-
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }
@@ -302,7 +296,7 @@ impl Link {
     /// otherwise before the next one.
     pub(crate) fn tell_of_undo(&mut self) {
         let sender = self.port.sender();
-        self.owes_undo = sender.knows_undos() && self.check().is_ok();
+        self.owes_undo = self.check().is_ok();
         let is_allowed = || {
             self.unanswered.is_empty()
                 || self.unanswered.len() < OUTSTANDING_MAX && sender.begin_parallel_request()

@@ -20,11 +20,6 @@ use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServeError {
-    /// The engine would skip a declaration.
-    #[error(
-        "`keep_keys`, `latest_only` and `feed` need Halfmoon 0.9.0: finish the upgrade of the cluster"
-    )]
-    OldEngine,
     /// The program's functions and tables cannot be deployed.
     #[error(transparent)]
     App(#[from] AppError),
@@ -56,7 +51,7 @@ impl ServeError {
         match self {
             Self::NoEngine => 64,
             Self::App(_) => 65,
-            Self::OldEngine | Self::Connect(_) | Self::Channel(_) => 69,
+            Self::Connect(_) | Self::Channel(_) => 69,
             Self::Panicked(_) => 70,
             Self::Thread(_) => 71,
             Self::Manifest(_) => 74,
@@ -85,18 +80,9 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
         return writeln!(out, "{}", app.manifest_of(sdk)).map_err(ServeError::Manifest);
     }
     let worker = connect_from_env(sdk)?.ok_or(ServeError::NoEngine)?;
-    check_engine(app, &worker)?;
     note_places_of_panics();
     halfmoon_crash::report_crashes();
     serve_on(app, worker)
-}
-
-/// Refuses an engine of 0.8.0 if it would skip a declaration. Its deployment fails then.
-#[cfg_attr(not(feature = "async"), expect(unreachable_pub, reason = "only `embed` exports it"))]
-pub fn check_engine(app: &App, worker: &WorkerSide) -> Result<(), ServeError> {
-    let is_new = app.functions.iter().any(|it| it.keep_keys.is_some() || it.is_latest_only)
-        || app.tables.iter().any(|table| table.feed.is_some());
-    if is_new && !worker.knows_undos() { Err(ServeError::OldEngine) } else { Ok(()) }
 }
 
 /// Prints why the program has stopped serving. Returns its exit status.

@@ -16,7 +16,6 @@
 //! - A call sees each increment that a client had been told of before the call was sent.
 //! - A workflow and its callees read its object as the workflow has last written it. So does a *sleeper*,
 //!   which is suspended in between. [`super::waits`] has the rules for the waits themselves.
-//! - No write is checked while a node of 0.8.0 may still read the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -41,10 +40,6 @@ const COUNT: &str = "every increment counts once";
 const FRESH: &str = "a call sees all that was acknowledged before it began";
 const READS_OWN_WRITE: &str = "an object reads as it was written last";
 const FINAL_STATE: &str = "what is left is what all roots together have done";
-const READABLE: &str = "each node that may be in the cluster can read each record";
-
-/// The newest lane version of 0.8.0, which cannot read the records of checked writes.
-const LAST_WITHOUT_CHECKS: u16 = 12;
 
 /// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
 pub(crate) const PUT_OFF: &[u8] = b"503 text/plain\nnothing is done";
@@ -97,6 +92,8 @@ pub(crate) struct Ledger {
     waiting: BTreeSet<InstanceId>,
     /// The function of each run that has not ended.
     unfinished: BTreeMap<InstanceId, String>,
+    /// Those of them that were under way when an engine was evicted.
+    past_eviction: BTreeSet<InstanceId>,
     /// The position of the last commit of each such run.
     commits: BTreeMap<InstanceId, SeqNum>,
     /// The highest number that a client was told of each counter, and the cursor of that reply.
@@ -198,6 +195,7 @@ impl Ledger {
             runs: BTreeMap::new(),
             waiting: BTreeSet::new(),
             unfinished: BTreeMap::new(),
+            past_eviction: BTreeSet::new(),
             commits: BTreeMap::new(),
             acknowledged: BTreeMap::new(),
             time_ns: 0,
@@ -231,6 +229,11 @@ impl Ledger {
     /// The roots of this function that have a run in the log which has not ended.
     pub(crate) fn running_of(&self, function: &str) -> impl Iterator<Item = InstanceId> {
         self.unfinished.iter().filter(move |(_, name)| *name == function).map(|(id, _)| *id)
+    }
+
+    /// Whether an engine has died while this unfinished root was under way.
+    pub(crate) fn is_past_eviction(&self, id: InstanceId) -> bool {
+        self.past_eviction.contains(&id)
     }
 
     /// Whether the log has the end of the last run with this id.
@@ -295,14 +298,14 @@ impl Ledger {
         self.time_ns = before_ns.max(record.time_ns());
         if record.kind() == RecordKind::SafePoint {
             self.note_safe_point(record);
+        } else if record.kind() == RecordKind::Evict {
+            self.past_eviction = self.unfinished.keys().copied().collect();
         }
         self.schedules.iter_mut().for_each(|schedule| schedule.note_deployment(record));
         let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
         if record.kind() != RecordKind::Data {
             return;
         }
-
-        self.judge_version(record.seq(), &entry);
 
         let is_intent = record.tags().any(|place| place.tag() == tag::intent());
         // A checkpoint repeats the Init of a root that goes on.
@@ -334,19 +337,12 @@ impl Ledger {
             };
             let found = self.waits.end_run(entry.instance, &reply);
             self.report_finding(found);
+            self.past_eviction.remove(&entry.instance);
             let committed_at = self.commits.remove(&entry.instance);
             self.end_run(
                 entry.instance,
                 End { cursor: point.cursor, committed_at, reply, kept_until_ns, next_run_at: None },
             );
-        }
-    }
-
-    fn judge_version(&self, seq: SeqNum, entry: &payload::Entry) {
-        let version = self.shared.version();
-        let is_check = matches!(entry.body, Body::Conflict { .. }) || entry.body.reread().is_some();
-        if version <= LAST_WITHOUT_CHECKS && is_check {
-            self.report(READABLE, format!("record {seq} is too new for lane version {version}"));
         }
     }
 

@@ -91,8 +91,7 @@ impl ScheduleLedger {
             (self.has_past, self.times_ns) = (true, self.times_ns.split_off(&planned_ns));
         }
         let (is_new, running) = (self.times_ns.insert(planned_ns), self.running.replace(init.root));
-        let is_compared = init.seed.is_some_and(|seed| seed.is_compared);
-        let names = self.secret.map(|secret| ids::scheduled(secret, planned_ns, is_compared));
+        let names = self.secret.map(|secret| ids::scheduled(secret, planned_ns));
         let rules = [
             (NOT_EARLY, record.time_ns() >= planned_ns),
             (ONCE, is_new),

@@ -364,6 +364,6 @@ impl Directory for SimDirectory {
 
     fn poll(&mut self) -> Option<Addresses> {
         self.answer_at.take_if(|at| *at <= self.env.shared.now())?;
-        look_up(&self.env.meta).ok().inspect(|found| self.env.shared.note_version(found.version))
+        look_up(&self.env.meta).ok()
     }
 }

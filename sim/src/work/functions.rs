@@ -27,7 +27,6 @@ use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{AWAKE_MAX, Engine, MOVE_AFTER_NS, Parts, Scratch, carry_out};
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, PIECE_BYTES, SHORT_MAX_BYTES};
 use halfmoon_wire::transition::LoggingPolicy;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -258,12 +257,11 @@ impl FunctionWork {
         }
     }
 
-    /// Draws a root that uses a counter without a transaction. Its write is checked once all engines can do
-    /// that.
+    /// Draws a root that uses a counter without a transaction.
     fn draw_plain(&self, random: &mut Random) -> (Program, Task) {
         let counters = if self.plan.scenario == Scenario::Contention { 1 } else { BANK.counters };
         let counter = u8::try_from(random.index(counters.into())).unwrap_or(0);
-        if self.have_all(SAFE_DEFAULTS) && random.chance(600_000) {
+        if random.chance(600_000) {
             // Half of them take the first way.
             let way = *Way::ALL.get(random.index(2 * Way::ALL.len())).unwrap_or(&Way::Plainly);
             return (Program::Count { counter, way }, Task::Increment { counter });
@@ -328,11 +326,6 @@ impl FunctionWork {
     /// All engines that run, in the order of their numbers.
     fn running_engines(&self) -> Vec<Rc<Engine>> {
         self.engines.borrow().values().filter_map(Weak::upgrade).collect()
-    }
-
-    /// Whether all engines know that this lane version is active. Later ones will know it, too.
-    fn have_all(&self, version: u16) -> bool {
-        self.running_engines().iter().all(|engine| engine.log().lane_version() >= version)
     }
 
     /// Makes a client for this process of an engine. No two clients of the process have the same `number`.

@@ -62,10 +62,6 @@ pub const MESSAGE_DIVISOR: usize = 4;
 /// The receiver writes the credit each time it has read another `1 / CREDIT_DIVISOR` of the ring.
 pub const CREDIT_DIVISOR: usize = 8;
 
-/// The kind of an entry with a message whose CRC also covers its header. Nodes of 0.8.0 write such entries
-/// while they negotiate RDMA.
-const OLDER_MESSAGE: u32 = 1;
-
 /// The kind of an entry that covers the rest of a lap.
 const PAD: u32 = 2;
 
@@ -115,21 +111,15 @@ struct Header {
 }
 
 impl Header {
-    /// The CRC of these fields, and of the parts of the payload.
+    /// The CRC of these fields.
     #[inline(never)]
-    fn crc(self, payload: &[&[u8]]) -> u32 {
+    fn crc(self) -> u32 {
         let mut bytes = [0; 20];
         bytes[..8].copy_from_slice(&self.position.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.len.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.kind.to_le_bytes());
         bytes[16..].copy_from_slice(&self.ring_id.to_le_bytes());
-
-        let mut crc = Crc32c::default();
-        crc.add(&bytes);
-        for part in payload {
-            crc.add(part);
-        }
-        crc.value()
+        crc32c(&bytes)
     }
 
     /// Ties the CRC of a payload to this entry. What an earlier lap has left at its place has another result.
@@ -320,7 +310,7 @@ impl RingWriter {
         // This is less than MAX_RING_BYTES, so it fits into a u32.
         let len = u32::try_from(payload_bytes).unwrap_or(u32::MAX);
         let header = Header { position: self.position, len, kind: PAD, ring_id: self.ring_id };
-        Some((self.position % self.size, header.encode(header.crc(&[]))))
+        Some((self.position % self.size, header.encode(header.crc())))
     }
 }
 
@@ -443,16 +433,12 @@ impl RingReader {
         }
 
         match kind {
-            PAD if header.crc(&[]) == crc && next == end_of_lap => Entry::Pad { next },
-            MESSAGE | OLDER_MESSAGE if len as usize <= self.max_message => {
+            PAD if header.crc() == crc && next == end_of_lap => Entry::Pad { next },
+            MESSAGE if len as usize <= self.max_message => {
                 self.copy.resize(len as usize, 0);
                 let payload = offset + HEADER_BYTES as u64;
                 let is_whole = memory::copy_out(words, payload, &mut self.copy).is_ok()
-                    && crc
-                        == match kind {
-                            MESSAGE => header.mix(crc32c(&self.copy)),
-                            _ => header.crc(&[&self.copy]),
-                        };
+                    && crc == header.mix(crc32c(&self.copy));
                 if is_whole { Entry::Message { next } } else { Entry::Corrupt }
             }
             _ => Entry::Corrupt,

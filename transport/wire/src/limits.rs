@@ -88,7 +88,7 @@ pub const CLOCK_TOLERANCE_NS: u64 = CLOCK_WRONG_NS / 2;
 /// an engine's memory.
 pub const STARTS_MAX: usize = 100_000;
 
-/// The limits that all records had before version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS). Only the
+/// The limits that all records had before lane version 13. Only the
 /// commit of a transaction goes beyond them, and only in a call that has begun since. An earlier call may
 /// have got a refusal, which its replays have to get again.
 pub mod narrow {

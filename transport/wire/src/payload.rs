@@ -39,7 +39,6 @@ pub const FENCE_IN_WORDS: &str = "a fence (part of `after`, `sleep` or `read_lat
 /// below.
 pub const PLAIN_WRITE: u32 = u32::MAX;
 /// The number in the commit of a plain write that a fence follows, so that there is a place for a checkpoint.
-/// Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
 pub const WRITE_BEFORE_FENCE: u32 = u32::MAX - 1;
 /// The commit of reads that were made anew has this number, plus what [`Body::Reread`] would have. Since the
 /// same version.
@@ -348,7 +347,7 @@ pub struct Seed {
     /// Whether the root's id comes from an idempotency key.
     pub has_key: bool,
     /// Whether a replay has to repeat the arguments of its own version. That holds for calls that have begun
-    /// since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS), and for those that they start.
+    /// since lane version 13, and for those that they start.
     pub is_compared: bool,
 }
 
@@ -398,7 +397,7 @@ pub struct Lineage {
     pub kept_for: Option<KeptFor>,
 }
 
-/// How long a function keeps its results. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+/// How long a function keeps its results.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeptFor {
     /// The time from the end of a root on, in seconds.
@@ -523,7 +522,7 @@ pub enum Body {
     /// now, a transaction runs until it commits.
     TooManyConflicts { transaction: u32 },
     /// A write is refused, because its object has changed since the instance has read it. If it is part of a
-    /// transaction, that one is refused. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    /// transaction, that one is refused.
     Conflict { object: Object, transaction: Option<u32> },
     /// An empty step that a replay takes early: at its first read after so many moves of its cursor. So the
     /// reads from there on are at this record. Since the same version.

@@ -122,8 +122,7 @@ pub enum StateRequest<'a> {
         /// Where a large value goes.
         landing: Option<Landing>,
     },
-    /// Reads the bases of many objects, as [`Self::GetBase`] does. Since version
-    /// [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    /// Reads the bases of many objects, as [`Self::GetBase`] does.
     GetBases {
         /// The full name of their table.
         table: &'a str,
@@ -213,8 +212,7 @@ pub enum StateRequest<'a> {
         end: &'a [u8],
     },
     /// Reads pieces of the [feed](crate::feed) of a table, in their order. The answer is a
-    /// [`StateReply::Page`] with their keys and values. It has all pieces only up to its `folded`. Since
-    /// version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    /// [`StateReply::Page`] with their keys and values. It has all pieces only up to its `folded`.
     ListPieces {
         /// The full name of the table.
         table: &'a str,

@@ -8,7 +8,7 @@
 //!
 //! | version | new in it |
 //! |---|---|
-//! | 13 | an Init may say [how long its result is kept](crate::payload::KeptFor); the plan of a schedule may keep the guard of an adoption; a [seed](crate::payload::Seed) may have replays of one version compared, by [argument hashes](crate::payload::ArgumentHash) and journals; a function that does not wait is told of a cancel; a write is checked against its call's read; the last SQL step of each database is kept; a commit may go beyond the [narrow](crate::limits::narrow) limits; one request reads many bases; a table may have a [feed](crate::feed) |
+//! | 14 | nothing yet |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Stored data of all earlier versions is still read.
@@ -16,9 +16,6 @@
 //! Code that sends or writes something new first compares the version with a constant from this file.
 
 use std::fmt;
-
-/// From this version on, new calls get the rules of 0.9.0, and their records may have what those rules need.
-pub const SAFE_DEFAULTS: u16 = 13;
 
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -29,7 +26,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this release speaks.
-    pub const OURS: Self = Self { oldest: 12, newest: 13 };
+    pub const OURS: Self = Self { oldest: 13, newest: 14 };
 
     /// The version `oldest`, and the next `newer` versions after it.
     #[must_use]

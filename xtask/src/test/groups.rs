@@ -67,6 +67,7 @@ impl Group {
                 "_of_the_fifth_release_",
                 "_of_the_sixth_release_",
                 "_of_the_seventh_release_",
+                "_of_the_eighth_release_",
             ],
             Self::Simulator => &[
                 "a_seed_runs_the_same_way_twice",

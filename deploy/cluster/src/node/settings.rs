@@ -524,7 +524,7 @@ mod tests {
         let command = "node --transport tcp --polling adaptive --replace-after-s 1 --segment-mib 2 \
                     --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 --stop-notice-s 6 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
-                    --metrics-dir /m --tokens /t --lane-version 12 --rdma-service-level 7 \
+                    --metrics-dir /m --tokens /t --lane-version 13 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
                     --allowed-hosts a.example,b.example --state-cache-mib 17 --state-parts 3 \
                     --rdma-device mlx5_1:2 --rdma-pkey 0x8012";

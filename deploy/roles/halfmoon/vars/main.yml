@@ -69,8 +69,8 @@ halfmoon_forwards: >-
 # The port at which each engine passes the log on.
 halfmoon_forward_ports: "{{ halfmoon_forward_port | halfmoon_engine_ports }}"
 
-# The transport of nodes whose settings name none. 0.8.0 uses RDMA without being told.
-halfmoon_usual_transport: "{{ {'transport': 'rdma'} if halfmoon_rdma | bool and halfmoon_version is not match('0[.]8[.]') else {} }}"
+# The transport of nodes whose settings name none.
+halfmoon_usual_transport: "{{ {'transport': 'rdma'} if halfmoon_rdma | bool else {} }}"
 
 # The settings that the inventory has for engines.
 halfmoon_engine_settings: "{{ halfmoon_settings | combine(halfmoon_role_settings.engine | default({})) }}"

@@ -93,6 +93,30 @@ impl SharedLog {
         }
     }
 
+    /// Changes the Inits that the log has.
+    pub fn change_inits(&mut self, change: impl Fn(&mut payload::Init)) {
+        for stored in &mut self.records {
+            let record = RecordRef::parse(&stored.bytes).unwrap();
+            let Ok(mut entry) = payload::Entry::decode(record.payload()) else { continue };
+            let Some(init) = &mut entry.init else { continue };
+            change(init);
+
+            let mut bytes = Vec::new();
+            NewRecord {
+                seq: record.seq(),
+                epoch: record.epoch(),
+                time_ns: record.time_ns(),
+                origin: record.origin(),
+                horizon: record.horizon(),
+                kind: record.kind(),
+                tags: &Vec::from_iter(record.tags()),
+                payload: &entry.encode(),
+            }
+            .encode(&mut bytes);
+            stored.bytes = bytes;
+        }
+    }
+
     /// Whether the log has the record of an append.
     pub(super) fn has(&self, origin: Origin) -> bool {
         // A test may have cut the log. Then another record may be at this index now.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use halfmoon_reactor::{Options as ReactorOptions, Reactor, SharedReactor};
 use halfmoon_tcp::Tcp;
-use halfmoon_wire::{Incarnation, NodeId, Role};
+use halfmoon_wire::{Incarnation, NodeId, Role, Versions};
 
 use super::log::LogHandle;
 use super::sequencer::Sequencer;
@@ -175,13 +175,8 @@ impl World {
             (node, address)
         });
         let storage = storage.collect();
-        let version = directory.addresses.version;
+        let version = Versions::OURS.newest();
         directory.addresses = Addresses { sequencers, storage, marked: Vec::new(), version };
-    }
-
-    /// Sets the active lane version. The client learns it at its next look-up.
-    pub fn set_version(&mut self, version: u16) {
-        self.directory.borrow_mut().addresses.version = version;
     }
 
     /// Ends the engine abruptly, without a last message. Another engine, or a later incarnation, takes its

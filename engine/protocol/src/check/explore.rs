@@ -62,7 +62,6 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     stage.0.borrow_mut().is_slow = scenario.is_slow;
     stage.0.borrow_mut().is_wide = scenario.is_wide;
     stage.0.borrow_mut().has_slow_replays = scenario.has_slow_replays;
-    stage.0.borrow_mut().checks_writes = scenario.checks_writes;
     stage.0.borrow_mut().world.has_books = scenario.has_books;
     stage.0.borrow_mut().world.old_strands = scenario.old_attempts;
     stage.0.borrow_mut().world.garbage.collects = scenario.collects;

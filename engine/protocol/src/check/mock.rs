@@ -372,10 +372,6 @@ impl Ops for Mock {
         }
     }
 
-    fn has_checked_writes(&self) -> bool {
-        self.stage.0.borrow().checks_writes
-    }
-
     /// Old strands write as releases without patches did. So do worlds without patches, which a nonce would
     /// only make larger.
     fn id_of_write(&self, of_step: ValueId) -> ValueId {

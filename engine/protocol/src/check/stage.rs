@@ -195,8 +195,6 @@ pub(crate) struct StageState {
     pub(crate) is_slow: bool,
     /// Whether other strands may go on before each step that an attempt reads. Its index then catches up.
     pub(crate) has_slow_replays: bool,
-    /// Whether writes are checked.
-    pub(crate) checks_writes: bool,
     /// The strands that change tables.
     pub(crate) switchers: BTreeSet<usize>,
     /// The object whose unused place was emptied, and the beginning of the phase in which that was done.

@@ -5,16 +5,14 @@
 //! objects:  count u32 | their tags
 //! ```
 //!
-//! The second list is left out if it is empty, and before lane version 13. The record that ends a grant is a
+//! The second list is left out if it is empty. The record that ends a grant is a
 //! claim without objects, and has the grant's tag, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, Reader, Tag, Writer, tag};
 
-use super::{
-    Access, NARROW_OBJECTS_MAX, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request,
-};
+use super::{Access, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request};
 
 /// The most claims that an engine knows of. Beyond that, transactions go on without grants.
 pub const CLAIMS_MAX: usize = 1024;
@@ -70,8 +68,6 @@ pub(super) struct Claims {
     records: Vec<ClaimRecord>,
     /// The number of claims that this engine has made.
     made: u64,
-    /// Whether all engines can parse a long claim, and one that has objects which are only read.
-    pub(super) can_name_reads: bool,
 }
 
 impl Claim {
@@ -128,7 +124,7 @@ impl Claims {
     pub(super) fn new(engine: NodeId, incarnation: Incarnation) -> Self {
         let (all, of_objects, ends, changed, records) = Default::default();
         let me = (engine, incarnation);
-        Self { me, all, of_objects, ends, changed, records, made: 0, can_name_reads: false }
+        Self { me, all, of_objects, ends, changed, records, made: 0 }
     }
 
     pub(super) fn is_own(&self, engine: Engine) -> bool {
@@ -142,11 +138,6 @@ impl Claims {
 
     pub(super) fn take_records(&mut self) -> Vec<ClaimRecord> {
         std::mem::take(&mut self.records)
-    }
-
-    /// The most objects of a request.
-    pub(super) const fn objects_max(&self) -> usize {
-        if self.can_name_reads { RESERVATION_OBJECTS_MAX } else { NARROW_OBJECTS_MAX }
     }
 
     /// Takes the objects whose claims have changed, if there are any.
@@ -210,8 +201,8 @@ impl Claims {
         let objects =
             request.objects.iter().filter(|it| request.needs_grant || self.is_claimed(*it));
         let as_claimed = |(object, access)| match access {
-            Access::Read if self.can_name_reads => (object, Access::Read),
-            Access::Read | Access::Write | Access::Change => (object, Access::Change),
+            Access::Read => (object, Access::Read),
+            Access::Write | Access::Change => (object, Access::Change),
         };
         let claim = Claim {
             grant: tag::grant(self.me.0, self.me.1, self.made),

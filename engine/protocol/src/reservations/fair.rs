@@ -9,7 +9,8 @@ use std::task::{Poll, Waker};
 use halfmoon_wire::Tag;
 
 use super::{
-    Access, Arrival, ClaimRecord, Objects, RESERVATION_MIN_NS, Request, Reservation, Reservations,
+    Access, Arrival, ClaimRecord, Objects, RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request,
+    Reservation, Reservations,
 };
 use crate::Object;
 
@@ -35,9 +36,6 @@ pub trait ReservationIo {
 
     /// Sleeps until the time `at_ns`.
     fn sleep_until(&self, at_ns: u64) -> impl Future<Output = ()>;
-
-    /// Whether all engines can parse a long claim, and one that has objects which are only read.
-    fn can_claim_reads(&self) -> bool;
 
     /// Notes that a transaction begins to wait, mostly for this object. The wait ends when the guard is
     /// dropped. `line` is set if the transaction has just come to its end.
@@ -125,7 +123,6 @@ impl<S: ReservationIo> FairReservation<S> {
 
     /// Changes the reservations of the engine, and appends the records that this calls for.
     fn change<T>(&self, change: impl FnOnce(&mut Reservations, u64) -> T) -> T {
-        self.all.borrow_mut().claims.can_name_reads = self.io.can_claim_reads();
         let result = change(&mut self.all.borrow_mut(), self.io.now_ns());
         let records = self.all.borrow_mut().take_records();
         records.into_iter().for_each(|record| self.io.post(record));
@@ -151,7 +148,7 @@ impl<S: ReservationIo> FairReservation<S> {
         place.longest_ns = place.longest_ns.max(since_ns.saturating_sub(self.run.begun_ns));
         (self.place, self.is_unfinished) = (Some(place), !is_plain);
 
-        let (mut tags, max) = (Objects::default(), self.change(|all, _| all.claims.objects_max()));
+        let (mut tags, max) = (Objects::default(), RESERVATION_OBJECTS_MAX);
         tags.add_within(max, objects.clone().map(|(object, access)| (object.tag(), access)));
         let mut request = Request {
             objects: tags,

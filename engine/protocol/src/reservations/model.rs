@@ -50,8 +50,7 @@ fn name(engine: usize) -> (NodeId, Incarnation) {
 
 /// Tries every order of moves. Returns what is wrong with the first one that breaks a rule.
 pub(crate) fn explore() -> Option<String> {
-    let mut engines = [0, 1].map(|engine| Reservations::new(name(engine).0, name(engine).1));
-    engines.iter_mut().for_each(|all| all.claims.can_name_reads = true);
+    let engines = [0, 1].map(|engine| Reservations::new(name(engine).0, name(engine).1));
     explore_from(&Cluster { engines, log: VecDeque::new(), now_ns: 0 }, &mut Vec::new())
 }
 

@@ -36,10 +36,6 @@ impl ReservationIo for StillEngine {
         )
     }
 
-    fn can_claim_reads(&self) -> bool {
-        true
-    }
-
     fn pause(&self, _: &Object, _: Option<Line>) {}
 
     fn check_pause(&self, (): &(), _: u64) -> Result<(), ()> {

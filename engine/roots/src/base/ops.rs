@@ -522,10 +522,6 @@ impl Ops for EngineOps {
         self.base.log.applied()
     }
 
-    fn has_checked_writes(&self) -> bool {
-        self.base.has_safe_defaults() && !broken!(WritesUnchecked)
-    }
-
     fn safe_point(&self) -> SeqNum {
         self.base.log.safe_point()
     }

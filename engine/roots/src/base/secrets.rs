@@ -19,7 +19,6 @@ use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
@@ -113,7 +112,7 @@ async fn try_change(
     let text = serde_json::to_vec(&list).expect("a list has only names and numbers");
     let mut writes = vec![(&guard, (!list.is_empty()).then(|| text.into())), (&secret, sealed)];
     let last_step = sql_steps::step_object(namespace, name);
-    if value.is_none() && base.log.is_version_active(SAFE_DEFAULTS) {
+    if value.is_none() {
         writes.push((&last_step, None));
     }
     match guarded::write(&look.ops, &guard, &writes, look.at()).await {

@@ -95,8 +95,7 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName, steps: &mut Steps) -> Re
 
     let is_before_adoption =
         written.is_some_and(|at| calls.base.registry.borrow().has_adoption_after(at));
-    let may_guard =
-        calls.base.has_safe_defaults() && found.as_ref().is_some_and(|found| found.past.is_some());
+    let may_guard = found.as_ref().is_some_and(|found| found.past.is_some());
     // Without a guard, only one run could count as decided on before the adoption.
     let is_latest_only = function.as_ref().is_some_and(|function| function.spec.latest_only)
         || is_before_adoption && !may_guard;
@@ -213,7 +212,7 @@ fn run_at(
 ) -> Run {
     let secret = past.map(|past| past.secret).filter(|_| !broken!(ScheduleSeedDrawn));
     let secret = secret.unwrap_or_else(|| base.random.draw());
-    let (root, seed) = ids::scheduled(secret, due.at_ns, base.has_safe_defaults());
+    let (root, seed) = ids::scheduled(secret, due.at_ns);
     let caused_at = planned_at.filter(|_| !broken!(GuardNotInherited));
 
     let input = due.text().into_bytes();
@@ -236,7 +235,7 @@ fn run_at(
             caller: "schedule".to_owned(),
             at_ns: (base.clock_ns)(),
         },
-        lineage: base.lineage_for(function, Lineage { caused_at, ..Lineage::default() }),
+        lineage: Lineage { caused_at, kept_for: function.spec.kept_for(), ..Lineage::default() },
         queuing,
     };
     Run { init, at_ns: due.at_ns }

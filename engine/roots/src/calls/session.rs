@@ -502,9 +502,6 @@ impl Session {
                     self.take_notice(id, operation)?
                 }
                 Message::Ask(id, operation) => {
-                    if !self.has_operated && !self.worker.is_current() {
-                        self.note_undo();
-                    }
                     self.has_operated |= !matches!(
                         operation,
                         Operation::Secret { .. }

@@ -16,7 +16,6 @@ use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Consent, LeftBehind, Record, Registry, names, variables};
 use halfmoon_wire::limits::narrow::CONDITIONS_MAX;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 use tokio::sync::oneshot;
 
@@ -342,10 +341,6 @@ fn may_wait_for_safe_point(base: &Base, deploy: &Deploy) -> bool {
 
 /// Makes the cluster ready for a deployment.
 async fn prepare_for(base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
-    if deploy.manifest.needs_safe_defaults() {
-        let what = "a program has `keep_keys`, `latest_only` or a `feed`";
-        base.require_version(SAFE_DEFAULTS, what).await?;
-    }
     if !base.registry.borrow().rekeyed_by(deploy).is_empty() {
         // The last call may have ended just now.
         base.executor.sleep(QUIET_NS + QUIET_NS / 4).await;

@@ -74,10 +74,9 @@ impl TestEngine {
     }
 }
 
-#[test]
-pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else() {
-    let (mut world, store) = (World::new(), Rc::<Memory>::default());
-    world.set_version(halfmoon_wire::version::SAFE_DEFAULTS);
+/// An engine that has adopted the table. It has tried all calls that the earlier cluster has left.
+fn after_adoption() -> TestEngine {
+    let (world, store) = (World::new(), Rc::<Memory>::default());
     let mut engine = start(world, 1, &store);
     let (namespace, name, value) = ("default".into(), "db".into(), Some(b"address".into()));
     let change = Box::new(Change { namespace, name, value });
@@ -101,7 +100,12 @@ pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing
     engine.inner.end_pause();
     engine.go_to_minute(21);
     engine.go_to_minute(40);
+    engine
+}
 
+#[test]
+pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else() {
+    let mut engine = after_adoption();
     let (ids, mut functions): (Vec<_>, Vec<_>) = engine.parked().into_iter().unzip();
     functions.sort();
     assert_eq!(functions, ["child", "missed", "start", "write", "write", "write"]);
@@ -117,6 +121,22 @@ pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing
     engine.resume(id.parse().unwrap());
     engine.go_to_minute(42);
     assert_eq!((engine.parked(), writes(&engine)), (Vec::new(), 9));
+}
+
+#[test]
+fn of_the_calls_that_an_adoption_parks_only_those_that_wait_need_force() {
+    let mut engine = after_adoption();
+    let mut cancel_all = |minute, command: fn(_, _) -> Command| {
+        for (id, _) in engine.parked().into_iter().filter(|(_, function)| function != "missed") {
+            engine.ask(|reply| command(id.parse().unwrap(), reply));
+        }
+        engine.go_to_minute(minute);
+        let mut left = Vec::from_iter(engine.parked().into_iter().map(|(_, function)| function));
+        left.sort();
+        left
+    };
+    assert_eq!(cancel_all(41, Command::Cancel), ["child", "missed", "start"]);
+    assert_eq!(cancel_all(42, Command::ForceCancel), ["missed"]);
 }
 
 #[test]

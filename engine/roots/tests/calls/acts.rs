@@ -62,7 +62,7 @@ fn force_ends_a_call_whatever_its_stream_has() {
     };
     for kind in ["a second Init", "a foreign step", "nonsense"] {
         let provider = Provider::slow();
-        let mut engine = TestEngine::with_waits(app_with(provider.function("f").waits()));
+        let mut engine = TestEngine::new(app_with(provider.function("f").waits()));
         let id = engine.start();
         engine.until_at_gate(&provider.gate, 1);
 
@@ -101,7 +101,7 @@ fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_g
             Ok(Vec::new())
         });
         let app = app_with(parent.waits()).function_with(child.waits().queue(Queue::new("q")));
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let parent = engine.start();
         engine.until("the child's wait", |engine| {
             let listed = engine.list(*filter(State::Waiting, "child")).listed;
@@ -137,7 +137,7 @@ fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_g
 #[test]
 fn a_call_in_doubt_stays_listed_until_it_is_dismissed() {
     let function = Provider::away_for(HOUR).function_with("f", tries(9));
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
     assert!(matches!(engine.ask(|reply| Command::Dismiss(id, reply)), Ok(RootStatus::Retrying(_))));
@@ -155,7 +155,7 @@ fn a_call_in_doubt_stays_listed_until_it_is_dismissed() {
 #[test]
 fn a_call_that_passes_its_cancel_on_is_listed_as_cancelled() {
     let function = Function::new("f", |ctx, _| ctx.sleep(HOUR).map(|()| Vec::new()));
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.cancel(id);
     engine.end_of(id);
@@ -172,7 +172,7 @@ fn a_cancel_ends_a_child_whose_function_was_removed_between_its_rounds() {
         ctx.promise("promises", "p", None)?;
         Err(Error::next_round(""))
     });
-    let mut engine = TestEngine::with_waits(app_with(parent.waits()).function_with(child.waits()));
+    let mut engine = TestEngine::new(app_with(parent.waits()).function_with(child.waits()));
     let id = engine.start();
     engine.until_waiting(2);
     engine.undeploy("child");
@@ -205,7 +205,7 @@ fn a_list_gets_the_calls_that_are_woken_or_suspended_while_it_is_made() {
         }
         Ok(Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits().timeout(HOUR / 6)));
+    let mut engine = TestEngine::new(app_with(function.waits().timeout(HOUR / 6)));
     let [runs, sleeps, ends, listed] =
         ["runs", "sleeps", "ends", "listed"].map(|it| engine.start_with("f", it));
     engine.trim_once_suspended();
@@ -234,7 +234,7 @@ fn a_cancel_of_many_starts_none_of_them_and_none_of_their_children() {
         let parent = Function::new("f", |ctx, _| Ok(ctx.call("mail", "")?.to_vec()));
         let app =
             app_with(parent.waits()).function_with(mail.waits().queue(Queue::new("q").at_once(2)));
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let calls = ["1", "2", "3", "4", "5"].map(|it| engine.start_with(function, it));
         engine.until("the holders", |_| provider.requests() == 2);
         engine.until_waiting(sleepers);

@@ -30,7 +30,7 @@ fn the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine() {
         function.waits().concurrency(1).timeout(std::time::Duration::from_secs(600))
     };
     let app = app_with(waiter("f", gate.clone())).function_with(waiter("idle", Gate::new_open()));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
 
     let mut start = |function, number: usize| {
         let request = Invoke { wait: Wait::Accepted, ..keyed(function, &number.to_string(), b"") };

@@ -25,7 +25,7 @@ impl TestEngine {
 fn writes_return_before_their_commit_and_the_answer_does_not() {
     let gate = Gate::new_open();
     let passed = gate.clone();
-    let mut engine = TestEngine::with_waits(
+    let mut engine = TestEngine::new(
         app(move |ctx, _| {
             (0..100).try_for_each(|key: u8| ctx.write("t", [key], "value"))?;
             Ok(Vec::new())
@@ -58,7 +58,7 @@ fn writes_return_before_their_commit_and_the_answer_does_not() {
 fn the_writes_of_a_function_that_takes_long_or_fails_are_seen() {
     let gate = Gate::default();
     let passed = gate.clone();
-    let mut engine = TestEngine::with_waits(app(move |ctx, _| {
+    let mut engine = TestEngine::new(app(move |ctx, _| {
         ctx.write("t", "a", "first")?;
         passed.pass();
         ctx.write("t", "b", "second")?;
@@ -75,7 +75,7 @@ fn the_writes_of_a_function_that_takes_long_or_fails_are_seen() {
 fn a_function_whose_read_is_overtaken_starts_over_and_writes_once() {
     let gate = Gate::default();
     let passed = gate.clone();
-    let mut engine = TestEngine::with_waits(app(move |ctx, _| {
+    let mut engine = TestEngine::new(app(move |ctx, _| {
         ctx.write("t", "a", "own")?;
         let seen = ctx.read("t", "b")?.map_or(Vec::new(), |it| it.to_vec());
         passed.pass();
@@ -99,7 +99,7 @@ fn a_function_whose_read_is_overtaken_starts_over_and_writes_once() {
 
 #[test]
 fn a_write_that_is_refused_returns_its_own_error() {
-    let mut engine = TestEngine::with_waits(app(|ctx, _| {
+    let mut engine = TestEngine::new(app(|ctx, _| {
         ctx.write("t", "a", "value")?;
         let errors = [
             ctx.write("t", vec![0; KEY_MAX_BYTES + 1], "value"),

@@ -30,7 +30,7 @@ fn a_retry_is_attempted_again_whatever_it_says() {
             Ok(Vec::new())
         }
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     for why in WORDS {
         let answer = engine.call(keyed("f", why, why.as_bytes()));
         assert_eq!(returned(&answer), Some(&[][..]), "{answer:?}");
@@ -43,7 +43,7 @@ fn a_retry_is_not_in_doubt_after_a_cancel_whatever_it_says() {
         ctx.call("mark", "")?;
         Err(Error::retry(str::from_utf8(why).unwrap()))
     });
-    let mut engine = TestEngine::with_waits(app_with(Kind::Waits.of(function).max_attempts(1)));
+    let mut engine = TestEngine::new(app_with(Kind::Waits.of(function).max_attempts(1)));
     for why in WORDS {
         let id = engine.start_with("f", why);
         engine.until_parked(id);
@@ -58,7 +58,7 @@ fn a_refused_name_is_the_result_of_a_call_that_has_left_no_trace() {
         halfmoon::JsonTable::<u8>::new("unknown").get(ctx, "k").map_err(|_| "no table")?;
         Ok(Vec::new())
     });
-    let answer = TestEngine::with_waits(app_with(function)).call(keyed("f", "key", b""));
+    let answer = TestEngine::new(app_with(function)).call(keyed("f", "key", b""));
     let Invoked::Ended { ended: Ended::Failed(error), .. } = answer else { panic!("{answer:?}") };
     assert!(error.contains("was not declared"), "{error}");
 }
@@ -120,7 +120,7 @@ impl TestEngine {
 
 /// Cancels a call that cannot read its receipt. Then two releases mend it.
 fn end_after_repairs(pay: Pay, function: &str, kind: Kind) -> Ended {
-    let mut engine = TestEngine::with_waits(shop(pay, kind, 1));
+    let mut engine = TestEngine::new(shop(pay, kind, 1));
     let id = engine.start_with(function, "");
     engine.until_parked_for(id, "");
     engine.cancel(id);

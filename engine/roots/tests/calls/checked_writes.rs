@@ -2,7 +2,6 @@
 
 use halfmoon::{App, Ctx, Function, Result};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::{Gate, TestEngine, keyed, returned};
 
@@ -33,7 +32,7 @@ fn engine(gate: &Gate) -> TestEngine {
             gate.pass();
             write_back(ctx, &new)
         });
-    TestEngine::with_version(app, SAFE_DEFAULTS)
+    TestEngine::new(app)
 }
 
 #[test]

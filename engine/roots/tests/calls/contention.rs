@@ -91,11 +91,7 @@ impl SlowCall {
             })
         });
         let slow = slow.timeout(Duration::from_secs(600)).max_attempts(1);
-        let mut engine = TestEngine::deployed_in(
-            World::new(),
-            counters().function_with(slow).function_with(other),
-            super::OLDEST,
-        );
+        let mut engine = TestEngine::new(counters().function_with(slow).function_with(other));
         let request = unkeyed("slow", b"");
         let (id, answer) = (request.id, engine.invoke(request));
         engine.until_at_gate(&first_run, 1);

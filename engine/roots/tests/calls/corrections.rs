@@ -18,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(1);
 impl TestEngine {
     /// An engine with this function as `f`, in a cluster whose time is wrong.
     fn with_wrong_time(function: Function) -> Self {
-        let mut engine = Self::with_waits(app_with(function));
+        let mut engine = Self::new(app_with(function));
         engine.world.log.borrow_mut().has_timestamps = true;
         engine.pass(2 * HOUR_NS);
         engine
@@ -226,7 +226,7 @@ fn a_schedule_goes_on() {
 fn the_times_that_a_step_has_skipped_run_unless_it_is_corrected_soon() {
     for is_corrected in [false, true] {
         let function = Function::new("f", |_, _| Ok(Vec::new())).schedule("*/20 * * * *", "UTC");
-        let mut engine = TestEngine::with_waits(app_with(function));
+        let mut engine = TestEngine::new(app_with(function));
         let runs = |engine: &TestEngine| {
             engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
         };

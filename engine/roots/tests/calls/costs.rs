@@ -8,10 +8,9 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, Error, Function, Result, Table};
 use halfmoon_roots::command::{Ended, Invoke, Wait};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::launches::HOUR_NS;
-use super::{OLDEST, TestEngine, keyed};
+use super::{TestEngine, keyed};
 
 const LEN: usize = 400_000;
 /// What a range adds to its bytes.
@@ -69,17 +68,13 @@ fn run(ctx: &mut Ctx, seed: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn engine_with(function: Function) -> TestEngine {
-    engine_in(OLDEST, function)
-}
-
-fn engine_in(lane_version: u16, function: Function) -> TestEngine {
     let app = App::new()
         .table(Table::new("t").transactional())
         .function("fill", |ctx, input| {
             ctx.write("t", "book", vec![input[0]; LEN]).map(|()| Vec::new())
         })
         .function_with(function.timeout(Duration::from_secs(600)));
-    let mut engine = TestEngine::with_version(app, lane_version);
+    let mut engine = TestEngine::new(app);
     engine.world.log.borrow_mut().has_timestamps = true;
     engine.result("fill", "first", &[0]);
     engine
@@ -214,7 +209,7 @@ fn a_retry_calls_anew_unless_the_callee_has_had_an_effect() {
             }
             Ok(Vec::from_iter(ctx.write("t", "book", [first]).is_ok().then_some(first)))
         });
-        let mut engine = engine_in(SAFE_DEFAULTS, function);
+        let mut engine = engine_with(function);
         let ended = end_of_call(&mut engine, b"", |engine| {
             engine.until("a retry", |_| attempts.load(Ordering::Relaxed) > 1);
             engine.result("fill", "second", &[1]);
@@ -252,7 +247,7 @@ fn a_retry_through_other_callees_sees_new_data_and_repeats_no_effect() {
             }
             _ => Ok(vec![ctx.read("t", "book")?.unwrap()[0]]),
         });
-        let mut engine = engine_in(SAFE_DEFAULTS, function);
+        let mut engine = engine_with(function);
         let ended = end_of_call(&mut engine, start.as_bytes(), |engine| {
             engine.until("a retry", |_| attempts.load(Ordering::Relaxed) > 1);
             engine.result("fill", "second", &[1]);

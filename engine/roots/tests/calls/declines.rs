@@ -78,7 +78,7 @@ fn echo() -> App {
 
 #[test]
 fn a_call_of_a_declined_program_is_left_to_another_engine_and_the_status_says_why() {
-    let mut engine = TestEngine::with_waits(echo());
+    let mut engine = TestEngine::new(echo());
     engine.lack_library_of(BINARY);
     let mut answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until_suspended();
@@ -104,7 +104,7 @@ fn the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again() {
         ctx.sleep(std::time::Duration::from_secs(60)).map(|()| b"done".to_vec())
     });
     let app = App::new().function("mark", |_, _| Ok(Vec::new()));
-    let mut engine = TestEngine::with_waits(app.function_with(function.waits().max_attempts(1)));
+    let mut engine = TestEngine::new(app.function_with(function.waits().max_attempts(1)));
     let id = engine.start();
     engine.until("the sleep", |engine| engine.counted(|m| &m.suspensions_total) > 0);
 
@@ -114,7 +114,7 @@ fn the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again() {
     let mut engine = engine.replaced_by(NEXT);
     engine.control.outdated.borrow_mut().extend([BINARY, b"unrelated"].map(Version::of));
     engine.run_for(90);
-    assert!(engine.names("its SDK is rust 0.6.0"), "{:?}", describe(&engine.inner).problems);
+    assert!(engine.names("its SDK is rust 0.8.0"), "{:?}", describe(&engine.inner).problems);
     let new = engine.call(keyed("f", "another", b""));
     assert!(format!("{new:?}").contains("build it again"), "{new:?}");
     assert_eq!(engine.counted(|m| &m.roots_finished_total), 0);
@@ -139,7 +139,7 @@ fn a_root_moves_if_the_program_of_its_callee_is_declined() {
         })?;
         Ok(ctx.call("f", input)?.to_vec())
     });
-    let mut engine = TestEngine::with_waits(App::new().function_with(caller.max_attempts(1)));
+    let mut engine = TestEngine::new(App::new().function_with(caller.max_attempts(1)));
     engine.control.apps.borrow_mut().insert(Version::of(b"other"), echo());
     engine.deploy(&echo().manifest(), None, b"other");
     engine.lack_library_of(b"other");
@@ -155,7 +155,7 @@ fn a_root_moves_if_the_program_of_its_callee_is_declined() {
 fn a_request_to_a_declined_webhook_is_refused_and_takes_no_key() {
     let answer = |_: &mut Ctx, _: Request| Ok(Response::text(200, ""));
     let webhook = Function::webhook("f", Webhook::new(), answer);
-    let mut engine = TestEngine::with_waits(App::new().function_with(webhook));
+    let mut engine = TestEngine::new(App::new().function_with(webhook));
     engine.lack_library_of(BINARY);
     let (request, end) = (engine.delivery("key", "", ""), engine.end_of_log());
     let answer = std::cell::RefCell::new(engine.invoke(request));
@@ -167,7 +167,7 @@ fn a_request_to_a_declined_webhook_is_refused_and_takes_no_key() {
 
 #[test]
 fn an_engine_with_a_worker_of_a_program_starts_no_further_one_to_answer_a_question() {
-    let mut engine = TestEngine::with_waits(echo());
+    let mut engine = TestEngine::new(echo());
     assert!(returned(&engine.call(keyed("f", "key", b""))).is_some());
     engine.lack_library_of(BINARY);
     let question = json!({ "id": 7, "version": Version::of(BINARY), "namespace": "default" });
@@ -187,7 +187,7 @@ fn after_crash_in(function: &str) -> (TestEngine, InstanceId) {
         Ok(ctx.side_effect(|| b"sent".to_vec())?.to_vec())
     });
     let app = app.function("caller", |ctx, input| Ok(ctx.call("send", input)?.to_vec()));
-    let (mut engine, request) = (TestEngine::with_waits(app), keyed(function, "key", b"in"));
+    let (mut engine, request) = (TestEngine::new(app), keyed(function, "key", b"in"));
     let id = request.id;
     drop(engine.invoke(request));
     engine.until_at_gate(&gate, 1);
@@ -240,7 +240,7 @@ fn small_engine(gate: &Gate) -> TestEngine {
         Ok(Vec::new())
     });
     let app = App::new().table("t").function_with(function.max_attempts(1).isolated());
-    let engine = TestEngine::with_waits(app);
+    let engine = TestEngine::new(app);
     engine.workers.use_memory(400);
     engine
 }

@@ -13,7 +13,6 @@ use halfmoon_roots::command::{Choice, Command, Ended, RootStatus};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use tokio::sync::oneshot;
 
 use super::suspended::app_with;
@@ -121,9 +120,9 @@ fn app(body: Body, cause: Cause, gate: &Gate) -> App {
 }
 
 /// A real engine whose call is at the gate.
-fn at_gate(body: Body, cause: Cause, version: u16) -> (TestEngine, InstanceId, Gate) {
+fn at_gate(body: Body, cause: Cause) -> (TestEngine, InstanceId, Gate) {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_version(app(body, cause, &gate), version);
+    let mut engine = TestEngine::new(app(body, cause, &gate));
     engine.set_token("1");
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
@@ -164,7 +163,7 @@ fn check(cause: Cause, names: &[&str]) {
     for (name, body, expected) in
         PROGRAMS.iter().filter(|it| names.is_empty() || names.contains(&it.0))
     {
-        let (engine, id, gate) = at_gate(*body, cause, SAFE_DEFAULTS);
+        let (engine, id, gate) = at_gate(*body, cause);
         let (mut engine, error) = engine.replay(id, cause, &gate);
         assert_eq!(error.is_some(), expected.is_some(), "{name}: {error:?}");
         // In the log, a spawn is known by the call that its key names.
@@ -221,7 +220,7 @@ const SIGN: Body = |ctx, _| {
 #[test]
 fn what_follows_from_a_changed_secret_may_differ() {
     for cause in [Cause::Failure, Cause::Sleep, Cause::Takeover] {
-        let (mut engine, id, gate) = at_gate(SIGN, cause, SAFE_DEFAULTS);
+        let (mut engine, id, gate) = at_gate(SIGN, cause);
         engine.set_token("2");
         assert_eq!(engine.replay(id, cause, &gate).1, None);
     }
@@ -237,19 +236,17 @@ fn what_follows_from_a_changed_secret_may_differ() {
 #[test]
 fn a_secret_that_stays_excuses_nothing() {
     let body: Body = |ctx, id| ctx.secret("token").and_then(|_| ctx.write("t", "k", id));
-    let (engine, id, gate) = at_gate(body, Cause::Sleep, SAFE_DEFAULTS);
+    let (engine, id, gate) = at_gate(body, Cause::Sleep);
     assert!(engine.replay(id, Cause::Sleep, &gate).1.is_some());
 }
 
 #[test]
-fn a_call_from_before_the_upgrade_is_not_compared() {
+fn a_call_with_an_old_seed_is_not_compared() {
     let body: Body =
         |ctx, id| ctx.write("t", "k", id).and_then(|()| ctx.call("send", id).map(drop));
     for cause in [Cause::Sleep, Cause::Takeover] {
-        let (mut engine, id, gate) = at_gate(body, cause, super::OLDEST);
-        engine.world.set_version(SAFE_DEFAULTS);
-        let (engine, error) = engine.killed().replay(id, Cause::Sleep, &gate);
-        assert_eq!((engine.inner.log().lane_version(), error), (SAFE_DEFAULTS, None));
+        let (engine, id, gate) = at_gate(body, cause);
+        assert_eq!(engine.killed_with_old_seeds().replay(id, Cause::Sleep, &gate).1, None);
     }
 }
 
@@ -260,7 +257,7 @@ fn the_writes_of_a_transaction_may_come_in_another_order() {
             both("a", "b", id).iter().try_for_each(|key| txn.write("x", key, key))
         })
     };
-    let (engine, id, gate) = at_gate(body, Cause::Failure, SAFE_DEFAULTS);
+    let (engine, id, gate) = at_gate(body, Cause::Failure);
     assert_eq!(engine.replay(id, Cause::Failure, &gate).1, None);
 }
 
@@ -282,7 +279,7 @@ fn only_the_run_of_a_transaction_that_has_committed_counts() {
                 }
             }
         });
-        let mut engine = TestEngine::with_version(app_with(function.waits()), SAFE_DEFAULTS);
+        let mut engine = TestEngine::new(app_with(function.waits()));
         let id = engine.start();
         engine.until_at_gate(&in_body, 1);
         engine.resolve("promises", b"new");
@@ -302,7 +299,7 @@ fn a_function_that_leaves_a_side_effect_is_parked_on_both_engines() {
     let ended = testing::harness(&app).unwrap().invoke("f", b"");
     assert!(matches!(ended, Err(FakeError::NotDeterministic { .. })), "{ended:?}");
 
-    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     let error = engine.replay(id, Cause::Sleep, &Gate::default()).1.unwrap();
     assert!(error.contains("has left a side effect"), "{error}");

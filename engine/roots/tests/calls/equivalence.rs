@@ -332,7 +332,7 @@ impl TestEngine {
 fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
     let (books, has_had_trouble, is_mended, slowness) = Default::default();
     let provider = Arc::new(Provider { saga, books, has_had_trouble, is_mended, slowness });
-    let mut engine = TestEngine::with_waits(FIRST(&provider, Some(kind)));
+    let mut engine = TestEngine::new(FIRST(&provider, Some(kind)));
     let calls = [("remind", "a"), ("remind", "b"), ("f", "key")];
     let [loops @ .., id] =
         calls.map(|(function, key)| engine.start_json(function, key, &json!(First::of(1))));

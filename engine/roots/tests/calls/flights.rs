@@ -53,7 +53,7 @@ fn a_root_makes_checkpoints_while_its_side_effect_runs_and_an_heir_replays_them(
     let provider = Provider::slow();
     let sending = provider.clone();
     let function = counting("f", move |ctx| sending.charge(ctx.limit_next(tries(2))).map(drop));
-    let mut engine = TestEngine::with_waits(with_cells(app_with(function)));
+    let mut engine = TestEngine::new(with_cells(app_with(function)));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -73,7 +73,7 @@ fn a_root_moves_while_the_side_effect_of_its_callee_runs() {
     let sending = provider.clone();
     let pay = counting("pay", move |ctx| sending.charge(ctx).map(drop)).concurrency(1);
     let app = app_with(calling_pay(tries(1))).function_with(pay);
-    let mut engine = TestEngine::with_waits(with_cells(app));
+    let mut engine = TestEngine::new(with_cells(app));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -98,7 +98,7 @@ fn a_root_does_not_move_past_a_result_that_another_attempt_has_recorded() {
         let receipt = ctx.try_side_effect(|| sending.send())?.to_vec();
         ctx.join(open).map(|_| receipt)
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     engine.rounds(100);
@@ -123,7 +123,7 @@ fn a_root_with_a_long_journal_and_an_open_call_replays_before_it_moves() {
         let receipt = sending.charge(ctx)?;
         ctx.join(open).map(|_| receipt)
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -140,7 +140,7 @@ fn a_side_effect_that_directly_follows_another_is_kept_by_a_move() {
         ctx.side_effect(Vec::new)?;
         Ok(ctx.try_side_effect(|| sending.send())?.to_vec())
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -153,7 +153,7 @@ fn a_side_effect_that_directly_follows_another_is_kept_by_a_move() {
 fn an_heir_moves_a_root_that_only_waits_for_a_side_effect() {
     let provider = Provider::slow();
     let app = app_with(calling_pay(Limits::new())).function_with(provider.function("pay"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -177,7 +177,7 @@ fn an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further() {
             at_gate.pass();
             Ok(Vec::new())
         });
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.until("both callees", |_| provider.gate.arrived() == 1 && gate.arrived() == 1);
 
@@ -202,7 +202,7 @@ fn a_callee_that_computes_is_not_ended_while_the_log_has_room() {
     });
     let app = app_with(calling_pay(Limits::new()));
     let mut engine =
-        TestEngine::with_waits(app.function_with(computing.timeout(Duration::from_secs(600))));
+        TestEngine::new(app.function_with(computing.timeout(Duration::from_secs(600))));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 

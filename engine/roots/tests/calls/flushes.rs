@@ -21,7 +21,7 @@ fn call_by_name(ctx: &mut Ctx, name: &[u8]) -> Result<Vec<u8>> {
 }
 
 fn start(app: App) -> TestEngine {
-    TestEngine::with_waits(app.table(Table::new("t").transactional()))
+    TestEngine::new(app.table(Table::new("t").transactional()))
 }
 
 impl TestEngine {

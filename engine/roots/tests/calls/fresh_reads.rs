@@ -4,7 +4,6 @@
 use halfmoon::App;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use tokio::sync::oneshot;
 
 use super::{Gate, TestEngine, keyed, returned, unkeyed};
@@ -30,7 +29,7 @@ fn engine(gate: &Gate) -> TestEngine {
             }
             Ok(value)
         });
-    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app);
     // The time passes slowly, so that each call counts as a quick one.
     engine.world.round_ns = 20_000;
     for key in 0..16 {

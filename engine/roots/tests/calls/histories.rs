@@ -44,7 +44,7 @@ fn a_call_that_waits_has_its_steps_on_any_engine_and_after_its_end() {
         ctx.promise("promises", "p", None)?;
         Ok(ctx.call("mark", "done")?.to_vec())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
 
     let mut engine = engine.forgetting();
@@ -71,7 +71,7 @@ fn a_call_that_was_woken_has_its_steps_before_an_engine_attempts_it() {
         ctx.promise("promises", "p", None)?;
         second.charge(ctx)
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
     engine.resolve("promises", b"paid");
@@ -84,7 +84,7 @@ fn a_call_that_was_woken_has_its_steps_before_an_engine_attempts_it() {
 #[test]
 fn a_call_that_has_failed_has_the_error_of_its_step() {
     let function = Provider::away().function_with("f", tries(1));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
 
     let steps = engine.forgetting().steps(id);
@@ -98,7 +98,7 @@ fn the_list_of_failed_calls_has_no_value_that_they_have_read() {
         ctx.read("t", "k")?;
         Err("a bug".into())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
 
     let mut engine = engine.forgetting();
@@ -118,11 +118,8 @@ fn a_short_call_writes_its_history_only_if_its_function_asks_for_that() {
             let read = ctx.read("t", "k")?.ok_or("it is written")?.to_vec();
             if is_expected_error { Err(Error::expected("sold out")) } else { Ok(read) }
         });
-        let mut engine = TestEngine::with_waits(app_with(if is_asked_for {
-            function.history()
-        } else {
-            function
-        }));
+        let mut engine =
+            TestEngine::new(app_with(if is_asked_for { function.history() } else { function }));
         let id = engine.start();
 
         let mut engine = engine.forgetting();

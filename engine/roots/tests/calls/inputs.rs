@@ -71,7 +71,7 @@ impl Payroll {
         let (employees, paid, gate) =
             (Arc::new(Mutex::new(first)), Books::default(), Gate::default());
         let app = app(kind, Arc::clone(&employees), Arc::clone(&paid), gate.clone());
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let id = engine.start();
         if let Rests::InMemory = rests {
             engine.until("the bug", |engine| gate.arrived() > 0 && engine.inner.unfinished() == 1);
@@ -173,7 +173,7 @@ fn an_attempt_makes_no_further_call_once_another_version_is_chosen() {
         at_gate.pass();
         ctx.call("mark", "").map(|_| ctx.attempt().to_string().into())
     });
-    let mut engine = TestEngine::with_waits(app_with(Kind::Plain.of(function)));
+    let mut engine = TestEngine::new(app_with(Kind::Plain.of(function)));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 

@@ -32,7 +32,7 @@ fn slow(gate: &Gate) -> App {
 #[test]
 fn a_kept_root_outlasts_its_engine_whether_it_runs_or_waits_for_a_worker() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(slow(&gate));
+    let mut engine = TestEngine::new(slow(&gate));
     let requests = [unkeyed("f", b"in"), keyed("f", "second", b"in")];
     let ids = requests.each_ref().map(|request| request.id);
     // A call without a key may not begin once its client has gone.
@@ -54,7 +54,7 @@ fn a_kept_root_without_effects_is_not_given_up() {
         ..20 => Err(Error::retry("a secret is missing")),
         _ => Ok(Vec::new()),
     });
-    let mut engine = TestEngine::with_waits(App::new().function_with(function));
+    let mut engine = TestEngine::new(App::new().function_with(function));
     let request = keyed("f", "key", b"");
     let id = request.id;
     drop(engine.invoke(request));
@@ -67,7 +67,7 @@ fn a_kept_root_without_effects_is_not_given_up() {
 #[test]
 fn a_root_is_not_said_to_go_on_while_the_log_does_not_take_it() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(slow(&gate));
+    let mut engine = TestEngine::new(slow(&gate));
     assert_eq!(engine.keep(InstanceId(7)), Invoked::not_taken());
 
     let request = unkeyed("f", b"in");
@@ -86,7 +86,7 @@ fn a_root_is_not_said_to_go_on_while_the_log_does_not_take_it() {
 #[test]
 fn a_request_with_another_input_is_not_said_to_go_on() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(slow(&gate));
+    let mut engine = TestEngine::new(slow(&gate));
     let id = keyed("f", "key", b"").id;
     let first = engine.invoke(keyed("f", "key", b"first"));
     engine.until_at_gate(&gate, 1);

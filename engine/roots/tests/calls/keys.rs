@@ -120,7 +120,7 @@ fn spawning() -> TestEngine {
             Ok(ctx.key_next_spawn("k").spawn("draw", input)?.to_string().into())
         })
         .function("draw", |ctx, _| Ok(ctx.uuid()?.to_string().into()));
-    TestEngine::with_waits(app)
+    TestEngine::new(app)
 }
 
 /// A client's request for the call that `f` spawns.

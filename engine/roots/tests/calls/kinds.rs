@@ -106,8 +106,7 @@ fn a_success_during_a_cancel_counts_and_the_next_payment_is_not_begun() {
     };
     for kind in Kind::ALL {
         let pay = Provider::slow();
-        let mut engine =
-            TestEngine::with_waits(kind.app(caller, pay.function_with("pay", tries(1))));
+        let mut engine = TestEngine::new(kind.app(caller, pay.function_with("pay", tries(1))));
         let id = engine.start();
         engine.until_at_gate(&pay.gate, 1);
 
@@ -142,7 +141,7 @@ fn the_successes_among_several_calls_count_and_the_cancel_is_not_lost() {
         let pay = Function::new("pay", move |ctx, input| {
             providers[usize::from(input == b"away")].charge(ctx)
         });
-        let mut engine = TestEngine::with_waits(kind.app(caller, pay));
+        let mut engine = TestEngine::new(kind.app(caller, pay));
         let id = engine.start();
         // In a queue, the third payment waits behind the second.
         let paid: u8 = if kind == Kind::Queued { 1 } else { 2 };
@@ -168,9 +167,8 @@ fn a_result_that_cannot_be_decoded_undoes_nothing() {
             ctx.call("pay", "")?.view::<u32>().map(|_| Vec::new())
         });
         let pay = kind.of(Provider::refusing(0).function("pay"));
-        let mut engine = TestEngine::with_waits(
-            app_with(Kind::Waits.of(caller.max_attempts(1))).function_with(pay),
-        );
+        let mut engine =
+            TestEngine::new(app_with(Kind::Waits.of(caller.max_attempts(1))).function_with(pay));
         let id = engine.start();
         let why = engine.end_or_parking(id).unwrap_err();
         assert!(
@@ -184,8 +182,7 @@ fn a_result_that_cannot_be_decoded_undoes_nothing() {
 fn the_doubt_of_a_call_that_is_not_joined_is_listed() {
     for kind in Kind::ALL {
         let pay = Provider::away().function_with("pay", tries(1));
-        let mut engine =
-            TestEngine::with_waits(kind.app(|ctx| ctx.begin_call("pay", "").map(drop), pay));
+        let mut engine = TestEngine::new(kind.app(|ctx| ctx.begin_call("pay", "").map(drop), pay));
         let id = engine.start();
         assert_eq!((engine.end_of(id), engine.count_listed()), (done(), 1), "{kind:?}");
     }
@@ -199,7 +196,7 @@ fn a_caller_that_settles_a_doubt_raises_no_alarm() {
     };
     for kind in Kind::ALL {
         let pay = Provider::away();
-        let mut engine = TestEngine::with_waits(kind.app(caller, pay.function("pay")));
+        let mut engine = TestEngine::new(kind.app(caller, pay.function("pay")));
         let id = engine.start();
         assert_eq!(
             (engine.end_of(id), pay.requests(), engine.count_listed()),
@@ -213,7 +210,7 @@ fn a_caller_that_settles_a_doubt_raises_no_alarm() {
 fn the_doubt_of_a_child_whose_parent_is_gone_is_listed() {
     let pay = Provider::away_for(LONG);
     let app = Kind::Queued.app(|ctx| ctx.call("pay", "").map(drop), pay.function("pay"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.until("two sleepers", |engine| pay.requests() == 1 && engine.inner.unfinished() == 0);
 
@@ -239,7 +236,7 @@ fn the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls() {
             if ctx.time_limit() == Some(2 * LONG) { sending.charge(ctx) } else { Ok(Vec::new()) }
         });
         let app = app_with(calling_pay(tries(1).timeout(2 * LONG)).waits());
-        let mut engine = TestEngine::with_waits(
+        let mut engine = TestEngine::new(
             app.function_with(kind.of(pay)).function_with(refund.function("refund")),
         );
         let id = engine.start();
@@ -261,7 +258,7 @@ fn an_heir_learns_from_the_log_how_a_call_was_begun() {
             });
             app_with(Kind::Waits.of(caller)).function_with(kind.of(pay.function("pay")))
         };
-        let mut engine = TestEngine::with_waits(app(before));
+        let mut engine = TestEngine::new(app(before));
         let id = engine.start();
         engine.until("the payment", |engine| {
             engine.entries().iter().any(|entry| matches!(entry.body, Body::Finish { .. }))
@@ -294,7 +291,7 @@ fn a_callee_that_would_wait_now_parks_its_call() {
         });
         app_with(calling_pay(Limits::new()).waits()).function_with(kind.of(pay.max_attempts(1)))
     };
-    let mut engine = TestEngine::with_waits(app(Kind::Plain));
+    let mut engine = TestEngine::new(app(Kind::Plain));
     let id = engine.start();
     engine.trim_once_suspended();
 

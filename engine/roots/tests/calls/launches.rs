@@ -68,7 +68,7 @@ pub(super) fn returns(text: &str) -> Ended {
 fn a_delayed_start_begins_at_its_time_with_the_version_of_that_time_unless_it_is_cancelled() {
     let function =
         Function::new("f", |ctx, input| ctx.write("later", "k", input).map(|()| input.to_vec()));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let at_ns = engine.world.log.borrow().clock_ns + HOUR_NS;
     let (id, cancelled) = (engine.start_at("1", at_ns), engine.start_at("2", at_ns));
     engine.trim_once_suspended();
@@ -104,7 +104,7 @@ fn with_family() -> (TestEngine, InstanceId) {
         Ok(ctx.read("t", "k")?.map(|mark| mark.to_vec()).unwrap_or_default())
     };
 
-    let mut engine = TestEngine::with_waits(app.function("read", read));
+    let mut engine = TestEngine::new(app.function("read", read));
     let id = engine.start();
     engine.until("two sleepers", |engine| engine.counted(|m| &m.suspended_waiting) == 2);
     (engine, id)
@@ -148,8 +148,7 @@ fn the_child_of_a_parent_that_was_forced_to_end_runs_on_and_leaves_nothing() {
 fn a_schedule_runs_its_missed_times_in_order_and_not_while_the_cluster_is_paused() {
     let function =
         Function::new("f", |ctx, planned| ctx.write("t", planned, "").map(|()| Vec::new()));
-    let mut engine =
-        TestEngine::with_waits(app_with(function.schedule("*/10 * * * *", "Asia/Kolkata")));
+    let mut engine = TestEngine::new(app_with(function.schedule("*/10 * * * *", "Asia/Kolkata")));
     let runs = |engine: &TestEngine| {
         engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
     };
@@ -179,7 +178,7 @@ fn a_schedule_runs_its_missed_times_in_order_and_not_while_the_cluster_is_paused
 fn a_schedule_may_want_only_the_latest_of_its_missed_times() {
     let function = Function::new("f", |_, planned| Ok(planned.to_vec()));
     let app = app_with(function.schedule("0 * * * *", "UTC").latest_only());
-    let mut engine = TestEngine::with_version(app, halfmoon_wire::version::SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app);
     engine.until("the plan", |engine| !engine.wait_keys().is_empty());
     engine.pass(5 * HOUR_NS);
     // The engine reads a plan once a minute.
@@ -196,8 +195,7 @@ fn a_schedule_may_want_only_the_latest_of_its_missed_times() {
 fn a_schedule_that_waits_for_its_last_run_is_a_problem_until_that_ends() {
     let function =
         Function::new("f", |ctx, _| ctx.promise("promises", "p", None).map(|_| Vec::new()));
-    let mut engine =
-        TestEngine::with_waits(app_with(function.waits().schedule("* * * * * *", "UTC")));
+    let mut engine = TestEngine::new(app_with(function.waits().schedule("* * * * * *", "UTC")));
     let problems = |engine: &TestEngine| halfmoon_roots::describe(&engine.inner).problems;
     engine.until("the plan", |engine| !engine.wait_keys().is_empty());
     engine.pass(1_000_000_000);
@@ -224,7 +222,7 @@ fn a_root_that_fails_unnoticed_is_listed_until_it_is_retried_or_cancelled() {
         Some(_) => Ok(input.to_vec()),
         None => Err(Error::app("no mark")),
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let (retried, cancelled) = (engine.start_at("1", 0), engine.start_at("2", 0));
     assert!(matches!(engine.call(keyed("f", "awaited", b"")), Invoked::Ended { .. }));
     engine.until("both failures", |engine| engine.counted(|m| &m.failed_unnoticed) == 2);
@@ -254,7 +252,7 @@ fn a_root_that_waits_for_a_worker_gives_way_to_a_log_that_fills_up() {
         at_gate.pass();
         Ok(input.to_vec())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.concurrency(1)));
+    let mut engine = TestEngine::new(app_with(function.concurrency(1)));
     let first = engine.invoke(super::unkeyed("f", b"first"));
     engine.until_at_gate(&gate, 1);
     let queued = engine.start();

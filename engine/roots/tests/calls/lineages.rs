@@ -14,7 +14,6 @@ use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Entry, Lineage};
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{FunctionName, InstanceId, Origin, RecordKind, RecordRef, Tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -111,7 +110,7 @@ fn drawing(drawn: &Drawn) -> App {
 fn a_call_from_a_backup_has_the_same_names_in_each_cluster() {
     let drawn = Drawn::default();
     let count = || drawn.lock().unwrap().len();
-    let mut first = TestEngine::with_waits(drawing(&drawn));
+    let mut first = TestEngine::new(drawing(&drawn));
     let id = first.start();
     first.until("the draws before the wait", |_| count() == 5);
     let backup = first.back_up(1);
@@ -134,7 +133,7 @@ fn a_call_from_a_backup_has_the_same_names_in_each_cluster() {
 fn a_planned_time_has_the_same_names_in_each_cluster() {
     let app =
         |drawn: &Drawn| app_with(Function::new("f", draw(drawn)).schedule("* * * * * *", "UTC"));
-    let mut first = TestEngine::with_waits(app(&Drawn::default()));
+    let mut first = TestEngine::new(app(&Drawn::default()));
     first.until("the plan", |engine| !engine.wait_keys().is_empty());
     let backup = first.back_up(0);
 
@@ -158,8 +157,7 @@ fn a_spawned_root_finds_a_function_that_is_removed_unless_its_own_is_removed_too
             Ok(ctx.spawn("relay", "")?.to_string().into_bytes())
         });
         let relay = |ctx: &mut Ctx, _: &[u8]| ctx.spawn("mark", "").map(|_| Vec::new());
-        let mut engine =
-            TestEngine::with_waits(app_with(function.waits()).function("relay", relay));
+        let mut engine = TestEngine::new(app_with(function.waits()).function("relay", relay));
         let id = engine.start();
         removed.iter().for_each(|function| engine.undeploy(function));
 
@@ -182,7 +180,7 @@ fn a_replay_gets_a_removed_secret_where_it_has_read_it_and_nowhere_else() {
         }
         Ok(format!("{} {}", removed?.text()?, changed?.text()?).into_bytes())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits().max_attempts(1)));
+    let mut engine = TestEngine::new(app_with(function.waits().max_attempts(1)));
     engine.set_secret("removed", Some("plain-first"));
     engine.set_secret("changed", Some("plain-first"));
     let requests = || ["once", "again"].map(|how| keyed("f", how, how.as_bytes()));
@@ -206,7 +204,7 @@ fn a_replay_gets_a_removed_secret_where_it_has_read_it_and_nowhere_else() {
 #[test]
 fn a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_now() {
     let function = Function::new("f", |ctx, _| Ok(ctx.secret("key")?.bytes().to_vec()));
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(1)));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(1)));
     engine.set_secret("key", Some("first"));
     assert_eq!(engine.result("f", "1", b""), b"first");
 
@@ -217,7 +215,7 @@ fn a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_no
 }
 
 /// An engine whose function makes a SQL step, and returns its id and those of the earlier ones.
-fn with_sql_steps(version: u16) -> TestEngine {
+fn with_sql_steps() -> TestEngine {
     let function = Function::new("f", |ctx, _| {
         let ids = |given: Given| {
             let steps = given.step.into_iter().chain(given.earlier);
@@ -226,14 +224,14 @@ fn with_sql_steps(version: u16) -> TestEngine {
         let needs = Needs { secret: "db", writes: true };
         in_database(ctx, needs, |given| given, ids, |record| Ok(record.to_vec()))
     });
-    let mut engine = TestEngine::with_version(app_with(function), version);
+    let mut engine = TestEngine::new(app_with(function));
     engine.set_secret("db", Some("address"));
     engine
 }
 
 #[test]
 fn the_last_sql_step_outlasts_its_engine_and_the_log_but_not_its_secret() {
-    let mut engine = with_sql_steps(SAFE_DEFAULTS);
+    let mut engine = with_sql_steps();
     let [first, second] = ["1", "2"].map(|key| engine.result("f", key, b""));
     assert_eq!(second[16..], first);
 
@@ -246,12 +244,6 @@ fn the_last_sql_step_outlasts_its_engine_and_the_log_but_not_its_secret() {
     engine.set_secret("db", None);
     engine.set_secret("db", Some("another address"));
     assert_eq!(engine.result("f", "4", b"").len(), 16);
-}
-
-#[test]
-fn no_sql_step_is_written_before_its_lane_version() {
-    let mut engine = with_sql_steps(SAFE_DEFAULTS - 1);
-    assert_eq!(["1", "2"].map(|key| engine.result("f", key, b"").len()), [16, 16]);
 }
 
 #[test]

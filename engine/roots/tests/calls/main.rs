@@ -146,7 +146,7 @@ struct WorkerControl {
     start_takes: Cell<Duration>,
     /// Whether each invocation seems to have started a process that goes on.
     have_descendants: Cell<bool>,
-    /// Whether workers take no views, like those of earlier SDKs and of the engine for tests.
+    /// Whether workers take no views, like those of the engine for tests.
     lack_views: Cell<bool>,
     /// The versions that have other code than the engine's app.
     apps: RefCell<BTreeMap<Version, App>>,
@@ -154,7 +154,7 @@ struct WorkerControl {
     failing: RefCell<BTreeSet<Version>>,
     /// If set, all workers after so many end before they say hello.
     living_max: Cell<Option<usize>>,
-    /// The versions whose workers name an SDK that engines decline.
+    /// The versions whose workers have an SDK that engines decline.
     outdated: RefCell<BTreeSet<Version>>,
     /// The workers that were started.
     started: RefCell<Vec<WorkerId>>,
@@ -233,10 +233,9 @@ impl Spawner for ThreadWorkers {
         }
         let mut inheritance = channel.inheritance();
         if self.control.outdated.borrow().contains(&version) {
-            return drop(
-                halfmoon_channel::WorkerSide::inherit_in_process(&inheritance, "rust 0.6.0")
-                    .unwrap(),
-            );
+            let worker =
+                halfmoon_channel::WorkerSide::inherit_in_process(&inheritance, "rust 0.8.0");
+            return worker.unwrap().name_no_version();
         }
         if self.control.lack_views.get() {
             inheritance.fds.truncate(2);
@@ -323,9 +322,14 @@ impl From<App> for Setup {
 impl TestEngine {
     /// An engine that has seen the end of the log, and has the functions of an app.
     fn new(setup: impl Into<Setup>) -> Self {
+        Self::deployed_in(World::new(), setup)
+    }
+
+    /// The same in a given cluster.
+    fn deployed_in(world: World, setup: impl Into<Setup>) -> Self {
         let setup = setup.into();
         let protocol = setup.protocol;
-        let mut engine = Self::set_up(World::new(), setup, (ENGINE, INCARNATION));
+        let mut engine = Self::set_up(world, setup, (ENGINE, INCARNATION));
         engine.catch_up();
         let manifest = engine.app.manifest();
         engine.deploy(&manifest, protocol, BINARY);
@@ -649,6 +653,3 @@ fn returned(outcome: &Invoked) -> Option<&[u8]> {
     let Invoked::Ended { ended: Ended::Returned(result), .. } = outcome else { return None };
     Some(result)
 }
-
-/// The lane version of the last release.
-const OLDEST: u16 = halfmoon_wire::Versions::OURS.oldest();

@@ -52,7 +52,7 @@ fn pages(engine: &TestEngine) -> usize {
 
 #[test]
 fn values_come_from_the_log_and_from_the_state_and_logged_reads_are_one_step() {
-    let mut engine = TestEngine::with_waits(app());
+    let mut engine = TestEngine::new(app());
     engine.result("change", "1", b"0 1 2 100000");
     engine.trim_once_suspended();
     engine.result("change", "2", b"3 -2");
@@ -65,7 +65,7 @@ fn values_come_from_the_log_and_from_the_state_and_logged_reads_are_one_step() {
 
 #[test]
 fn more_keys_than_one_read_takes_are_read_in_parts() {
-    let mut engine = TestEngine::with_waits(app());
+    let mut engine = TestEngine::new(app());
     engine.result("change", "1", b"299");
 
     let keys: Vec<_> = (0..300).map(|key| key.to_string()).collect();
@@ -76,7 +76,7 @@ fn more_keys_than_one_read_takes_are_read_in_parts() {
 
 #[test]
 fn values_that_are_too_long_together_are_refused() {
-    let mut engine = TestEngine::with_waits(app());
+    let mut engine = TestEngine::new(app());
     engine.result("change", "1", b"1000000");
 
     let found = engine.result("lengths", "1", ["1000000"; 9].join(" ").as_bytes());

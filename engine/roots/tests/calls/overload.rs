@@ -59,7 +59,7 @@ impl TestEngine {
 #[test]
 fn inputs_beyond_a_share_are_refused_and_an_heir_leaves_them_on_disk() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(app_with(gated(&gate)));
+    let mut engine = TestEngine::new(app_with(gated(&gate)));
     let (_taken, input) = (engine.leave_room_for(3), vec![7; BYTES]);
     let accepted = [0, 1, 2].map(|number| engine.begin(numbered("f", number, &input)));
     let refused = engine.call(Invoke { wait: Wait::Accepted, ..numbered("f", 3, &input) });
@@ -81,7 +81,7 @@ fn inputs_beyond_a_share_are_refused_and_an_heir_leaves_them_on_disk() {
 
 #[test]
 fn a_refusal_does_not_hide_an_earlier_request_with_its_key() {
-    let mut engine = TestEngine::with_waits(app_with(gated(&Gate::new_open())));
+    let mut engine = TestEngine::new(app_with(gated(&Gate::new_open())));
     let input = vec![7; BYTES];
     let id = engine.begin(numbered("f", 0, &input));
     assert_eq!(engine.end_of(id), returns(""));
@@ -95,8 +95,7 @@ fn a_refusal_does_not_hide_an_earlier_request_with_its_key() {
 #[test]
 fn results_count_until_they_are_read_and_those_without_room_are_kept_or_refused() {
     for has_key in [false, true] {
-        let mut engine =
-            TestEngine::with_waits(app_with(Function::new("f", |_, _| Ok(vec![7; BYTES]))));
+        let mut engine = TestEngine::new(app_with(Function::new("f", |_, _| Ok(vec![7; BYTES]))));
         let request = |number| Invoke { keyed: has_key, ..numbered("f", number, b"") };
         let _taken = engine.leave_room_for(2);
         let answers =
@@ -115,7 +114,7 @@ fn results_count_until_they_are_read_and_those_without_room_are_kept_or_refused(
 #[test]
 fn a_call_without_key_effect_or_client_does_not_begin() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(app_with(gated(&gate).concurrency(1)));
+    let mut engine = TestEngine::new(app_with(gated(&gate).concurrency(1)));
     engine.begin(numbered("f", 0, b"in"));
     for (number, keyed) in [(1, false), (2, true)] {
         let _answer = engine.invoke(Invoke { keyed, ..numbered("f", number, b"in") });
@@ -134,7 +133,7 @@ fn once_clients_give_up_late_ones_are_refused_and_new_ones_go_first() {
         gates[input.len()].pass();
         Ok(gates[1].arrived().to_string().into())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.timeout(LONG).concurrency(1)));
+    let mut engine = TestEngine::new(app_with(function.timeout(LONG).concurrency(1)));
     engine.begin(numbered("f", 0, b""));
     engine.until_at_gate(&first, 1);
     let mut clients: Vec<_> =
@@ -157,7 +156,7 @@ fn once_clients_give_up_late_ones_are_refused_and_new_ones_go_first() {
 #[test]
 fn clients_that_leave_just_before_their_turn_show_an_overload_too() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_waits(app_with(gated(&gate).concurrency(1)));
+    let mut engine = TestEngine::new(app_with(gated(&gate).concurrency(1)));
     let unkeyed = |number| Invoke { keyed: false, ..numbered("f", number, b"") };
     engine.begin(numbered("f", 0, b"in"));
     engine.until_at_gate(&gate, 1);
@@ -182,7 +181,7 @@ fn clients_that_leave_just_before_their_turn_show_an_overload_too() {
 fn calls_that_have_waited_for_a_worker_since_their_turns_still_keep_to_the_rate() {
     let gate = Gate::default();
     let function = gated(&gate).concurrency(1).queue(Queue::new("q").at_once(9).rate(1, HOUR));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let calls = [0, 1, 2].map(|number| engine.begin(numbered("f", number, b"in")));
     engine.until_at_gate(&gate, 1);
     for waiting in [1, 2] {
@@ -205,7 +204,7 @@ fn wider_limits_reach_the_backlog_even_if_their_engine_is_killed() {
     for is_killed in [false, true] {
         let app =
             |period| app_with(gated(&Gate::new_open()).queue(Queue::new("q").rate(1, period)));
-        let mut engine = TestEngine::with_waits(app(HOUR));
+        let mut engine = TestEngine::new(app(HOUR));
         let calls = [0, 1].map(|number| engine.begin(numbered("f", number, b"")));
         engine.end_of(calls[0]);
         engine.go_on_for(SECOND / 2);
@@ -226,7 +225,7 @@ fn wider_limits_reach_the_backlog_even_if_their_engine_is_killed() {
 fn the_worker_of_a_cancelled_call_is_killed_only_after_the_side_effects_of_others() {
     let (stuck, provider) = (Gate::default(), Provider::slow());
     let pay = provider.function_with("pay", tries(1)).timeout(LONG);
-    let mut engine = TestEngine::with_waits(app_with(gated(&stuck)).function_with(pay));
+    let mut engine = TestEngine::new(app_with(gated(&stuck)).function_with(pay));
     let [report, payment] = ["f", "pay"].map(|name| engine.begin(numbered(name, 0, b"in")));
     engine.until("both", |_| stuck.arrived() + provider.gate.arrived() == 2);
 
@@ -242,9 +241,8 @@ fn the_worker_of_a_cancelled_call_is_killed_only_after_the_side_effects_of_other
 fn timeouts_of_one_function_do_not_spread_the_calls_of_another_one_over_all_workers() {
     let (stuck, provider) = (Gate::default(), Provider::slow());
     let hangs = gated(&stuck).timeout(SECOND / 5).max_attempts(1);
-    let mut engine = TestEngine::with_waits(
-        app_with(hangs).function_with(provider.function("render").timeout(LONG)),
-    );
+    let mut engine =
+        TestEngine::new(app_with(hangs).function_with(provider.function("render").timeout(LONG)));
     for number in 1..=4 {
         engine.begin(numbered("render", number, b""));
         engine.until_at_gate(&provider.gate, number);
@@ -265,7 +263,7 @@ fn keys_that_wait_for_each_other_are_named_until_a_call_is_cancelled() {
         Ok(ctx.call("credit", input)?.to_vec())
     });
     let credit = Function::new("credit", |_, _| Ok(Vec::new())).queue(Queue::new("q").by("/1"));
-    let mut engine = TestEngine::with_waits(
+    let mut engine = TestEngine::new(
         app_with(transfer.waits().queue(Queue::new("q").by("/0"))).function_with(credit),
     );
     let calls =
@@ -286,8 +284,7 @@ fn keys_that_wait_for_each_other_are_named_until_a_call_is_cancelled() {
 #[test]
 fn the_longest_lines_are_listed_among_more_keys_than_a_list_has() {
     let sleeper = Function::new("f", |ctx, _| ctx.sleep(HOUR).map(|()| Vec::new()));
-    let mut engine =
-        TestEngine::with_waits(app_with(sleeper.waits().queue(Queue::new("q").by(""))));
+    let mut engine = TestEngine::new(app_with(sleeper.waits().queue(Queue::new("q").by(""))));
     for (number, key) in (0..150).chain(0..20).enumerate() {
         engine.begin(numbered("f", number, key.to_string().as_bytes()));
     }

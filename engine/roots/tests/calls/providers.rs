@@ -90,6 +90,14 @@ impl TestEngine {
         engine
     }
 
+    /// The same, but the heir finds the calls as releases before 0.9.0 have stored them.
+    pub(super) fn killed_with_old_seeds(self) -> Self {
+        self.world.log.borrow_mut().change_inits(|init| {
+            init.seed.as_mut().expect("a new call has a seed").is_compared = false;
+        });
+        self.killed()
+    }
+
     /// Lets this much time pass, round by round.
     pub(super) fn go_on_for(&mut self, time: Duration) {
         let later_ns = self.world.now_ns + u64::try_from(time.as_nanos()).unwrap();
@@ -116,7 +124,7 @@ fn given_up(cause: &str) -> Ended {
 fn a_step_at_its_limit_is_in_doubt_and_is_listed_although_its_client_is_told() {
     let provider = Provider::away();
     let function = provider.function_with("f", tries(3)).max_attempts(1);
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
 
     let Invoked::Ended { ended, .. } = engine.call(keyed("f", "key", b"in")) else { panic!() };
     assert_eq!((ended, provider.requests()), (given_up("503 for request 3"), 3));
@@ -133,7 +141,7 @@ fn a_function_handles_the_doubt_and_its_expected_error_is_not_listed() {
             other => other,
         }
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
 
     let id = engine.start();
     assert_eq!(engine.end_of(id), Ended::Failed("try later".to_owned()));
@@ -144,7 +152,7 @@ fn a_function_handles_the_doubt_and_its_expected_error_is_not_listed() {
 #[test]
 fn an_heir_does_not_send_what_the_dead_engine_may_have_sent() {
     let provider = Provider::slow();
-    let mut engine = TestEngine::with_waits(app_with(provider.function_with("f", tries(1))));
+    let mut engine = TestEngine::new(app_with(provider.function_with("f", tries(1))));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     let mut engine = engine.killed();
@@ -158,7 +166,7 @@ fn an_heir_does_not_send_what_the_dead_engine_may_have_sent() {
 fn the_tries_of_a_callee_count_on_after_the_log_is_trimmed() {
     let provider = Provider::away_for(Duration::from_secs(2));
     let app = app_with(calling_pay(tries(2))).function_with(provider.function("pay"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.trim_once_suspended();
 
@@ -176,7 +184,7 @@ fn the_tries_of_a_callee_count_on_after_the_log_is_trimmed() {
 fn no_try_begins_after_the_time_for_retries_however_long_a_pause_the_provider_wants() {
     let provider = Provider::away_for(Duration::from_secs(3600));
     let limits = Limits::new().retry_for(Duration::from_secs(2));
-    let mut engine = TestEngine::with_waits(app_with(provider.function_with("f", limits)));
+    let mut engine = TestEngine::new(app_with(provider.function_with("f", limits)));
     let id = engine.start();
     assert_eq!((engine.end_of(id), provider.requests()), (given_up("503 for request 1"), 1));
 }
@@ -186,7 +194,7 @@ fn a_try_has_its_own_time_limit_in_place_of_the_functions() {
     let provider = Provider::slow();
     let limits = tries(1).timeout(Duration::from_secs(3));
     let function = provider.function_with("f", limits).timeout(Duration::from_secs(600));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     assert_eq!(engine.end_of(id), given_up("a side effect of f did not end within 3000 ms"));
     provider.gate.open();
@@ -206,7 +214,7 @@ fn with_short_timeout(provider: &Provider, limits: Limits) -> Function {
 fn a_late_answer_is_recorded_and_its_request_is_not_sent_again() {
     for limits in [Limits::new(), tries(1)] {
         let provider = Provider::slow();
-        let mut engine = TestEngine::with_waits(app_with(with_short_timeout(&provider, limits)));
+        let mut engine = TestEngine::new(app_with(with_short_timeout(&provider, limits)));
         let id = engine.start();
         engine.until_at_gate(&provider.gate, 1);
 
@@ -223,7 +231,7 @@ fn a_late_answer_is_recorded_and_its_request_is_not_sent_again() {
 fn a_cancel_ends_a_side_effect_that_is_late() {
     let provider = Provider::slow();
     let function = with_short_timeout(&provider, Limits::new()).waits();
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     engine.cancel(id);
@@ -237,7 +245,7 @@ fn no_try_begins_while_a_worker_that_others_need_still_runs_the_last_one() {
     let (slow, other) = (Provider::slow(), Provider::slow());
     let limits = Limits::new().timeout(Duration::from_secs(3));
     let app = app_with(slow.function_with("f", limits)).function_with(other.function("other"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let answer = engine.invoke(keyed("other", "key", b""));
     engine.until_at_gate(&other.gate, 1);
     let id = engine.start();
@@ -256,7 +264,7 @@ fn a_caller_outlasts_its_time_limit_while_the_side_effect_of_its_callee_may_run(
     let provider = Provider::slow();
     let limits = Limits::new().timeout(Duration::from_secs(3600));
     let app = app_with(calling_pay(limits)).function_with(provider.function("pay"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -273,7 +281,7 @@ fn the_limits_of_a_call_hold_for_a_side_effect_that_directly_follows_another() {
         ctx.side_effect(Vec::new)?;
         Ok(ctx.try_side_effect(|| sending.send())?.to_vec())
     });
-    let mut engine = TestEngine::with_waits(app_with(calling_pay(tries(1))).function_with(pay));
+    let mut engine = TestEngine::new(app_with(calling_pay(tries(1))).function_with(pay));
     let id = engine.start();
     assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
     assert_eq!(provider.requests(), 1);
@@ -283,8 +291,7 @@ fn the_limits_of_a_call_hold_for_a_side_effect_that_directly_follows_another() {
 fn a_callee_is_attempted_as_often_as_it_declares() {
     let provider = Provider::away();
     let app = app_with(calling_pay(Limits::new()).max_attempts(3));
-    let mut engine =
-        TestEngine::with_waits(app.function_with(provider.function("pay").max_attempts(1)));
+    let mut engine = TestEngine::new(app.function_with(provider.function("pay").max_attempts(1)));
     assert_parked(&engine.call(keyed("f", "key", b"in")));
     assert_eq!(provider.requests(), 1);
 }
@@ -301,7 +308,7 @@ fn a_failing_callee_does_not_end_the_side_effect_of_another() {
     });
     let app =
         app_with(both).function_with(slow.function("slow")).function_with(flaky.function("flaky"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
 
     let answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until("both requests", |_| slow.requests() > 0 && flaky.requests() > 0);
@@ -321,14 +328,14 @@ fn failures_count_anew_after_each_step() {
             .try_for_each(|provider| provider.charge(ctx).map(drop))
             .map(|()| Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(2)));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(2)));
     assert!(returned(&engine.call(keyed("f", "key", b"in"))).is_some());
 }
 
 #[test]
 fn a_rival_sends_no_side_effect() {
     let provider = Provider::slow();
-    let mut engine = TestEngine::with_waits(app_with(provider.function("f")));
+    let mut engine = TestEngine::new(app_with(provider.function("f")));
     engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
@@ -349,7 +356,7 @@ fn a_function_that_reads_more_in_each_attempt_is_parked() {
         if ctx.attempt() < 5 { Err(Error::retry("not yet")) } else { Ok(Vec::new()) }
     });
     let cells = Table::new("cells").protocol(Protocol::HalfmoonWrite);
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(2)).table(cells));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(2)).table(cells));
     assert_parked(&engine.call(keyed("f", "key", b"in")));
 }
 
@@ -357,7 +364,7 @@ fn a_function_that_reads_more_in_each_attempt_is_parked() {
 fn a_callee_gives_up_at_the_limit_of_its_call() {
     let provider = Provider::refusing(1);
     let app = app_with(calling_pay(tries(1))).function_with(provider.function("pay"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
 }

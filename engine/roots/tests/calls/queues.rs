@@ -112,7 +112,7 @@ impl TestEngine {
 /// An engine at which the call `a1` waits at the gate, and `a2` to `a4` behind it.
 fn with_line() -> (TestEngine, Begun, Gate, [InstanceId; 4]) {
     let (begun, gate) = (Begun::default(), Gate::default());
-    let mut engine = TestEngine::with_waits(app_with(begun.function(&gate).queue(KEYED)));
+    let mut engine = TestEngine::new(app_with(begun.function(&gate).queue(KEYED)));
     let calls = [1, 2, 3, 4].map(|number| engine.enter("a", number));
     engine.until_at_gate(&gate, 1);
     engine.queue_with(3);
@@ -132,7 +132,7 @@ fn the_calls_of_a_key_run_in_their_order_and_delay_no_other_key() {
 #[test]
 fn calls_of_a_free_key_are_not_suspended_even_if_they_come_together() {
     let function = Begun::default().function(&Gate::new_open());
-    let mut engine = TestEngine::with_waits(app_with(function.queue(KEYED)));
+    let mut engine = TestEngine::new(app_with(function.queue(KEYED)));
     for answer in [1, 2, 3].map(|number| engine.invoke(request("a", number))) {
         assert_eq!(returned(&engine.answer(answer)), Some(&[][..]));
     }
@@ -174,7 +174,7 @@ fn a_parked_call_holds_up_its_key_until_it_is_cancelled_and_the_status_says_so()
         true => Err(Error::retry("away")),
         false => Ok(Vec::new()),
     });
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(1).queue(KEYED)));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(1).queue(KEYED)));
     let [first, second] = [1, 2].map(|number| engine.enter("a", number));
     engine.trim_once_suspended();
 
@@ -200,7 +200,7 @@ fn a_release_with_a_higher_limit_lets_more_calls_run() {
 fn a_rate_counts_retries_and_holds_no_root_meanwhile() {
     let (provider, minute) = (Provider::refusing(2), Duration::from_secs(60));
     let function = provider.function("f").queue(KEYED.at_once(8).rate(1, minute));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let id = engine.enter("a", 1);
     for so_far in 1..=3 {
         engine.until("a request", |engine| {
@@ -229,7 +229,7 @@ fn an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it() {
             paying.charge(ctx.limit_next(limits))
         });
         let app = app_with(function.waits().queue(KEYED.rate(1, HOUR)));
-        let mut engine = TestEngine::with_waits(app.function_with(refund.function("refund")));
+        let mut engine = TestEngine::new(app.function_with(refund.function("refund")));
         let id = engine.enter("a", 1);
         engine.until("the request", |_| pay.requests() == 1);
 
@@ -256,7 +256,7 @@ fn a_function_that_goes_on_after_its_last_try_waits_for_the_rate() {
             Err(Error::InDoubt(_)) => paying.charge(ctx),
             other => other,
         });
-    let mut engine = TestEngine::with_waits(app_with(function.queue(KEYED.rate(1, HOUR))));
+    let mut engine = TestEngine::new(app_with(function.queue(KEYED.rate(1, HOUR))));
     let id = engine.enter("a", 1);
     engine.until("a rest", |engine| provider.requests() > 0 && engine.inner.unfinished() == 0);
     assert_eq!(provider.requests(), 1);
@@ -291,7 +291,7 @@ fn a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls() {
 #[test]
 fn a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check() {
     let app = |queue| app_with(Begun::default().function(&Gate::new_open()).queue(queue));
-    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let mut engine = TestEngine::new(app(Queue::new("q")));
     let call = engine.hold_append(|engine| engine.invoke(request("a", 1)));
     let release = engine.hold_append(|engine| engine.begin_release(&app(KEYED)));
     engine.let_appends_in();
@@ -311,7 +311,7 @@ fn calls_that_a_release_of_other_keys_overtakes_enter_their_new_lines() {
         app_with(begun.function(&Gate::new_open()).queue(queue))
             .function_with(spawner.timeout(HOUR / 6))
     };
-    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let mut engine = TestEngine::new(app(Queue::new("q")));
     let start_at_ns = Some(engine.world.log.borrow().clock_ns + HOUR_NS);
     engine.call(Invoke { wait: Wait::Accepted, start_at_ns, ..request("a", 1) });
     engine.until_waiting(1);
@@ -346,7 +346,7 @@ fn old_code_spawns_into_the_line_that_a_key_has_now() {
         });
         app_with(begun.function(&gate).queue(queue)).function_with(spawner.waits())
     };
-    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let mut engine = TestEngine::new(app(Queue::new("q")));
     let spawner = engine.start_with("spawner", r#"["a",2]"#);
     engine.deploy(&app(KEYED).manifest(), None, b"new");
     engine.enter("a", 1);
@@ -379,8 +379,7 @@ fn the_waiters_of_a_removed_function_run_its_last_version() {
 fn overdue_starts_of_all_functions_enter_in_the_order_of_their_times() {
     let (begun, gate, count) = (Begun::default(), Gate::new_open(), 70);
     let app = app_with(begun.function(&gate).queue(KEYED));
-    let mut engine =
-        TestEngine::with_waits(app.function_with(begun.named("g", &gate).queue(KEYED)));
+    let mut engine = TestEngine::new(app.function_with(begun.named("g", &gate).queue(KEYED)));
     let first_ns = engine.world.log.borrow().clock_ns + HOUR_NS;
     for number in (0..count).rev() {
         let function = keyed(if number % 3 == 0 { "g" } else { "f" }, "", b"").function;
@@ -400,7 +399,7 @@ fn overdue_starts_of_all_functions_enter_in_the_order_of_their_times() {
 fn in_a_paused_cluster_only_new_calls_get_their_turns() {
     let begun = Begun::default();
     let function = begun.function(&Gate::new_open()).queue(KEYED.rate(1, HOUR));
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     let [first, old] = [1, 2].map(|number| engine.enter("a", number));
     engine.end_of(first);
     engine.until_waiting(1);
@@ -417,7 +416,7 @@ fn in_a_paused_cluster_only_new_calls_get_their_turns() {
 #[test]
 fn an_input_without_its_key_is_refused_and_nothing_is_recorded() {
     let function = Begun::default().function(&Gate::default());
-    let mut engine = TestEngine::with_waits(app_with(function.queue(KEYED)));
+    let mut engine = TestEngine::new(app_with(function.queue(KEYED)));
     let why = "f is in the queue q, and the input has no key at /0".to_owned();
     assert_eq!(engine.call(keyed("f", "key", b"[]")), Invoked::WithoutKey(why));
     assert_eq!(engine.entries(), []);
@@ -432,7 +431,7 @@ fn a_call_cannot_wait_for_an_ancestor() {
         .function_with(calling("f", "middle").queue(KEYED.at_once(2)))
         .function_with(calling("middle", "last"))
         .function_with(Function::new("last", |_, _| Ok(Vec::new())).queue(KEYED.at_once(2)));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.enter("a", 1);
     let Ended::Failed(error) = engine.end_of(id) else { panic!("it is not refused") };
     assert!(error.contains("last would wait for f, which waits for it"), "{error}");

@@ -207,7 +207,7 @@ fn cases() -> BTreeMap<String, Case> {
 }
 
 fn run(case: &Case) {
-    let mut engine = TestEngine::with_waits(first());
+    let mut engine = TestEngine::new(first());
     let other = if case.does == "take no currency" { "note" } else { "currency" };
     let id = engine.start_json("f", "key", &json!({ "does": case.does, other: "EUR" }));
     engine.until_suspended_at_wait(id);
@@ -265,7 +265,7 @@ fn payroll(does: &'static str, is_second: bool, gate: &Gate) -> Function {
 fn an_heir_finds_the_argument_hashes_in_the_log() {
     for does in ["pay by a side effect", "pay in a transaction", "pay by an update"] {
         let gate = Gate::default();
-        let mut engine = TestEngine::with_waits(app(false, payroll(does, false, &gate)));
+        let mut engine = TestEngine::new(app(false, payroll(does, false, &gate)));
         let id = engine.start();
         engine.until_at_gate(&gate, 1);
         let mut engine = engine.killed();
@@ -299,7 +299,7 @@ fn the_inputs_of_callees_are_compared_under_boki() {
 
 #[test]
 fn versions_count_their_calls_and_a_move_says_what_it_cannot_compare() {
-    let mut engine = TestEngine::with_waits(first());
+    let mut engine = TestEngine::new(first());
     let input = json!({ "does": "pay in secret", "currency": "EUR" });
     let ids = ["a", "b", "c"].map(|key| engine.start_json("f", key, &input));
     ids.into_iter().for_each(|id| engine.until_suspended_at_wait(id));
@@ -340,7 +340,7 @@ fn a_check_replays_callees_with_their_random_numbers_and_sends_nothing() {
         app_with(Kind::Plain.of(call).max_attempts(1)).function("pay", pay)
     };
     for (keys, wanted) in [(["a", "b"], None), (["b", "a"], Some("in pay: step 2 was a write"))] {
-        let mut engine = TestEngine::with_waits(app(["a", "b"], false));
+        let mut engine = TestEngine::new(app(["a", "b"], false));
         let id = engine.start();
         engine.until_parked(id);
         engine.trim_once_suspended();
@@ -366,7 +366,7 @@ fn a_loop_enters_its_new_queue_with_its_next_round() {
             Ok(Vec::new())
         }
     }));
-    let mut engine = TestEngine::with_waits(app_with(function.clone()));
+    let mut engine = TestEngine::new(app_with(function.clone()));
     let looping = engine.start_json("f", "loop", &json!(0));
     engine.until_suspended_at_wait(looping);
     engine.release(app_with(function.queue(Queue::new("q"))), SECOND);
@@ -393,7 +393,7 @@ fn a_refused_value_is_the_result_of_a_call_that_has_left_no_trace() {
         }
         Ok(Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function));
+    let mut engine = TestEngine::new(app_with(function));
     for input in ["", "in a transaction"] {
         let answer = engine.call(keyed("f", &format!("key {input}"), input.as_bytes()));
         let Invoked::Ended { ended: Ended::Failed(error), .. } = answer else {
@@ -413,7 +413,7 @@ fn a_mistyped_promise_parks_its_call_until_it_is_corrected() {
     });
     let app = app_with(Kind::Waits.of(function).max_attempts(1))
         .function("put", |ctx, value| ctx.write("promises", "p", value).map(|()| Vec::new()));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start_json("f", "key", &json!(0));
     engine.resolve("promises", br#""yes""#);
     for value in [r#"["yes"]"#, "[true]"] {
@@ -431,7 +431,7 @@ fn only_functions_and_operators_start_a_private_function() {
         let call = Function::new("f", |ctx, _| Ok(ctx.call("pay", "")?.to_vec()));
         app_with(call).function_with(pay(Function::new("pay", |_, _| Ok(b"paid".to_vec()))))
     };
-    let mut engine = TestEngine::with_waits(app(|public| public));
+    let mut engine = TestEngine::new(app(|public| public));
     engine.call(keyed("pay", "before", b""));
     engine.release(app(Function::private), SECOND);
 

@@ -44,7 +44,7 @@ fn before_replay(is_callee: bool, gate: &Gate, sent: &Gate) -> (TestEngine, Inst
         false => app_with(long("f")),
     };
     let world = World::with(|_| {}, Limits { cache_bytes: 0, ..Limits::default() });
-    let mut engine = TestEngine::deployed_in(world, app, super::OLDEST);
+    let mut engine = TestEngine::deployed_in(world, app);
     let id = engine.start();
     engine.until_at_gate(gate, 1);
     (engine, id)

@@ -23,8 +23,7 @@ fn each_round_has_its_own_random_numbers_and_children_and_leaves_nothing() {
         if so_far.len() < 5 * 32 { Err(Error::next_round(so_far)) } else { Ok(so_far) }
     });
     let child = Function::new("child", |ctx, _| Ok(ctx.instance().to_le_bytes().to_vec()));
-    let mut engine =
-        TestEngine::with_waits(app_with(function.waits()).function_with(child.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()).function_with(child.waits()));
 
     let answer = engine.call(keyed("f", "key", b""));
     assert_eq!(returned(&answer).unwrap().chunks(16).collect::<BTreeSet<_>>().len(), 10);
@@ -59,7 +58,7 @@ fn a_cancel_that_just_misses_the_end_of_a_round_reaches_a_later_one() {
         }
         ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 
@@ -86,7 +85,7 @@ fn a_loop_that_never_waits_is_told_at_the_end_of_its_round() {
         if input == b"in" { Err(Error::next_round("last")) } else { Ok(Vec::new()) }
     });
     let app = app_with(function.waits()).function_with(recall.function("recall"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.until_at_gate(&mail.gate, 1);
 
@@ -100,7 +99,7 @@ fn a_loop_that_never_waits_is_told_at_the_end_of_its_round() {
 fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again() {
     let function =
         Function::new("f", |ctx, _| ctx.promise("promises", "p", None).map(|_| Vec::new()));
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
 

@@ -35,7 +35,7 @@ fn a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again() 
     for (max_attempts, is_trimmed) in [(1, false), (1, true), (2, true)] {
         let (pay, refund) = (Provider::away_for(HOUR), Provider::refusing(1));
         let app = saga(pay.function("pay").max_attempts(max_attempts), refund.function("refund"));
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let id = engine.start();
         match is_trimmed {
             true => engine.trim_once_suspended(),
@@ -66,7 +66,7 @@ fn a_side_effect_that_runs_may_end_and_the_next_one_with_limits_is_not_begun() {
         // It is told only once.
         ctx.sleep(Duration::from_secs(2)).map(|()| b"cleaned up".to_vec())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.until_at_gate(&first.gate, 1);
 
@@ -85,7 +85,7 @@ fn a_cancel_does_not_reach_an_undo_call() {
         sending.charge(ctx.limit_next(tries(1)))
     });
     let declined = Function::new("pay", |_, _| Err(Error::expected("declined")));
-    let mut engine = TestEngine::with_waits(saga(declined, twice));
+    let mut engine = TestEngine::new(saga(declined, twice));
     let id = engine.start();
     engine.until_at_gate(&refund.gate, 1);
 
@@ -100,8 +100,7 @@ fn a_cancel_does_not_reach_an_undo_call() {
 fn a_cancel_does_not_send_an_undo_call_again_that_is_parked() {
     let refund = Provider::away();
     let declined = Function::new("pay", |_, _| Err("declined".into()));
-    let mut engine =
-        TestEngine::with_waits(saga(declined, refund.function("refund").max_attempts(1)));
+    let mut engine = TestEngine::new(saga(declined, refund.function("refund").max_attempts(1)));
     let id = engine.start();
     for _ in 0..3 {
         engine.trim_once_suspended();
@@ -122,7 +121,7 @@ fn an_undo_call_that_fails_is_listed_and_can_be_started_again() {
         _ => Err("the account is closed".into()),
     });
     let declined = Function::new("pay", |_, _| Err(Error::expected("declined")));
-    let mut engine = TestEngine::with_waits(saga(declined, refund));
+    let mut engine = TestEngine::new(saga(declined, refund));
     let id = engine.start();
     assert_eq!(engine.end_of(id), Ended::Failed("pay: declined".to_owned()));
     engine.until_listed(1);
@@ -153,7 +152,7 @@ fn a_cancel_ends_the_join_of_several_children() {
         ctx.undo("mark", "undone");
         ctx.sleep(HOUR).map(|()| Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(parent.waits()).function_with(child.waits()));
+    let mut engine = TestEngine::new(app_with(parent.waits()).function_with(child.waits()));
     let id = engine.start();
     engine.until("three sleepers", |engine| engine.counted(|m| &m.suspended_waiting) == 3);
 
@@ -171,7 +170,7 @@ fn a_function_is_not_told_again_after_a_failure_has_suspended_it() {
         ctx.try_side_effect(|| provider.send().map_err(slowly))?;
         ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
 
@@ -187,7 +186,7 @@ fn a_healthy_call_without_limits_does_not_stop_between_two_side_effects() {
         providers.0.charge(ctx)?;
         providers.1.charge(ctx)
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits().timeout(HOUR / 6)));
+    let mut engine = TestEngine::new(app_with(function.waits().timeout(HOUR / 6)));
     let id = engine.start();
     engine.until_at_gate(&first.gate, 1);
 
@@ -202,7 +201,7 @@ fn a_healthy_call_without_limits_does_not_stop_between_two_side_effects() {
 fn a_cancel_stops_a_side_effect_with_a_time_limit_of_its_own() {
     let (pay, refund) = (Provider::slow(), Provider::refusing(0));
     let paying = pay.function_with("pay", Limits::new().timeout(24 * HOUR));
-    let mut engine = TestEngine::with_waits(saga(paying, refund.function("refund")));
+    let mut engine = TestEngine::new(saga(paying, refund.function("refund")));
     let id = engine.start();
     engine.until_at_gate(&pay.gate, 1);
 
@@ -223,7 +222,7 @@ fn a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect() {
         }
         sending.charge(ctx.limit_next(tries(1).timeout(HOUR)))
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.cancel(id);
     engine.until_at_gate(&provider.gate, 1);
@@ -245,7 +244,7 @@ fn a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work
         });
         let app = saga(pay.max_attempts(1), refund.function("refund"))
             .function_with(inner.function("inner"));
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let id = engine.start();
         match is_trimmed {
             true => engine.trim_once_suspended(),
@@ -274,7 +273,7 @@ fn a_function_is_stopped_within_a_batch_or_a_transaction() {
         let function = if is_batched { function.batched() } else { function };
         let app =
             app_with(function.waits().max_attempts(1)).function_with(refund.function("refund"));
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         let id = engine.start();
         engine.until_parked(id);
 
@@ -296,7 +295,7 @@ fn a_function_that_is_stopped_goes_no_further_although_it_would_not_fail_again()
         ctx.write("t", "k", "too far").map(|()| Vec::new())
     });
     let app = app_with(function.waits().max_attempts(1)).function_with(refund.function("refund"));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let id = engine.start();
     engine.trim_once_suspended();
 

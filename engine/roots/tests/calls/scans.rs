@@ -49,7 +49,7 @@ fn app() -> App {
 
 #[test]
 fn a_scan_finds_the_keys_in_the_log_and_those_that_are_folded_and_no_deleted_ones() {
-    let mut engine = TestEngine::with_waits(app());
+    let mut engine = TestEngine::new(app());
     engine.result("change", "1", b"a a/1 a/2 a/3 a/4 a/5 a/6 a/7 a0 b -a/6");
     engine.trim_once_suspended();
     engine.result("change", "2", b"a/0 -a/2 a/8 -a/8");
@@ -69,7 +69,7 @@ fn a_later_attempt_gets_the_page_that_the_first_one_got() {
         ctx.write("w", "later", "value")?;
         if ctx.attempt() == 1 { Err(Error::retry("once")) } else { Ok(page.keys.concat()) }
     };
-    let mut engine = TestEngine::with_waits(app().function("f", function));
+    let mut engine = TestEngine::new(app().function("f", function));
     engine.result("change", "1", b"first");
     assert_eq!(engine.result("f", "1", b"")[..], b"first"[..]);
 }

@@ -103,7 +103,7 @@ struct Books {
 
 impl Books {
     fn new(app: App) -> Self {
-        let mut engine = TestEngine::with_waits(app);
+        let mut engine = TestEngine::new(app);
         engine.call(new_call("fill", b""));
         Self { engine, model: vec![0; LEN] }
     }

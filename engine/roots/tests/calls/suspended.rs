@@ -12,7 +12,6 @@ use halfmoon_roots::command::{
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -38,30 +37,11 @@ fn order() -> App {
 }
 
 impl TestEngine {
-    /// An engine in a cluster with the lane version of the last release.
-    pub(super) fn with_waits(app: App) -> Self {
-        Self::with_version(app, super::OLDEST)
-    }
-
-    /// An engine in a cluster in which this lane version is active.
-    pub(super) fn with_version(app: App, version: u16) -> Self {
-        Self::deployed_in(World::new(), app, version)
-    }
-
     /// An engine whose storage nodes take values as long as a piece of journals.
     pub(super) fn with_long_values(app: App) -> Self {
         let mut world = World::new();
         (0..3).for_each(|node| world.node(node).staging_bytes = 2 * PIECE_BYTES);
-        Self::deployed_in(world, app, SAFE_DEFAULTS)
-    }
-
-    pub(super) fn deployed_in(mut world: World, app: App, version: u16) -> Self {
-        world.set_version(version);
-        let mut engine =
-            Self::in_world(world, app, PoolConfig::for_cores(2), (ENGINE, INCARNATION));
-        engine.catch_up();
-        engine.deploy(&engine.app.manifest(), None, BINARY);
-        engine
+        Self::deployed_in(world, app)
     }
 
     /// Starts `f`, and does not wait for its result.
@@ -120,7 +100,7 @@ impl TestEngine {
 
 #[test]
 fn a_root_waits_for_its_promise_without_the_log_and_without_its_engine() {
-    let mut engine = TestEngine::with_waits(order());
+    let mut engine = TestEngine::new(order());
     let id = engine.start();
     engine.trim_once_suspended();
 
@@ -156,7 +136,7 @@ fn a_root_waits_for_its_promise_without_the_log_and_without_its_engine() {
 #[test]
 fn a_cancelled_sleeper_undoes_its_work_unless_it_is_forced() {
     for is_forced in [false, true] {
-        let mut engine = TestEngine::with_waits(order());
+        let mut engine = TestEngine::new(order());
         let id = engine.start();
         engine.trim_once_suspended();
 
@@ -174,7 +154,7 @@ fn a_cancelled_sleeper_undoes_its_work_unless_it_is_forced() {
 fn a_sleep_ends_by_the_clock_of_the_sequencer() {
     let day = Duration::from_secs(24 * 3600);
     let function = Function::new("f", move |ctx, _| ctx.sleep(day).map(|()| Vec::new()));
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
 
@@ -196,7 +176,7 @@ fn only_a_declared_function_waits_and_only_on_a_watched_table() {
     let app = app_with(Function::new("f", wait_on).waits())
         .function("undeclared", wait_on)
         .function("caller", |ctx, _| Ok(ctx.call("f", "promises")?.to_vec()));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
 
     for (function, table, cause) in [
         ("f", "t", "is not watched"),
@@ -225,7 +205,7 @@ fn crashing(is_broken: &Arc<AtomicBool>, runs: &Arc<AtomicU32>) -> Function {
 #[test]
 fn a_parked_root_stays_parked_after_a_restart_and_goes_on_where_it_was() {
     let (is_broken, runs) = (Arc::new(AtomicBool::new(true)), Arc::default());
-    let mut engine = TestEngine::with_waits(app_with(crashing(&is_broken, &runs).max_attempts(2)));
+    let mut engine = TestEngine::new(app_with(crashing(&is_broken, &runs).max_attempts(2)));
     let id = keyed("f", "key", b"in").id;
     assert_parked(&engine.call(keyed("f", "key", b"in")));
     engine.trim_once_suspended();
@@ -247,7 +227,7 @@ fn a_parked_root_stays_parked_after_a_restart_and_goes_on_where_it_was() {
 #[test]
 fn the_failures_of_a_root_count_on_after_a_restart() {
     let (is_broken, runs) = (Arc::new(AtomicBool::new(true)), Arc::default());
-    let mut engine = TestEngine::with_waits(app_with(crashing(&is_broken, &runs).max_attempts(11)));
+    let mut engine = TestEngine::new(app_with(crashing(&is_broken, &runs).max_attempts(11)));
     let id = engine.start();
     engine.trim_once_suspended();
 
@@ -267,7 +247,7 @@ fn a_function_that_holds_a_log_which_fills_up_is_ended_and_goes_on_later() {
         at_gate.pass();
         Ok(first.unwrap_or(b"none".to_vec()))
     });
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(1).isolated()));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(1).isolated()));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 
@@ -292,7 +272,7 @@ fn failing_after(gate: &Gate) -> (TestEngine, InstanceId) {
         // The error begins as that of a callee in another namespace does.
         Err(Error::retry("[in bank] deliberate failure"))
     });
-    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(1)));
+    let mut engine = TestEngine::new(app_with(function.max_attempts(1)));
     let id = engine.start();
     engine.until_at_gate(gate, 1);
     (engine, id)
@@ -359,7 +339,7 @@ fn the_markers_that_nobody_watches_are_deleted_together() {
         ctx.transaction(|txn| (0..20).try_for_each(|key| txn.write("promises", [key], "1")))?;
         Ok(Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(charge));
+    let mut engine = TestEngine::new(app_with(charge));
     engine.until("the census", |engine| engine.inner.unfinished_of_cluster() == 0);
     engine.result("f", "key", b"");
     engine.until("the sweep", |engine| engine.wait_keys().is_empty());

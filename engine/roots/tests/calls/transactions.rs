@@ -170,7 +170,7 @@ fn a_transaction_commits_nothing_after_a_refusal_that_its_body_ignores() {
 #[test]
 fn the_error_names_the_refusal_and_a_callee_outside_of_a_transaction_may_ignore_one() {
     let app = app().function("plainly", |ctx, case| Ok(ctx.call("careless", case)?.to_vec()));
-    let mut engine = TestEngine::with_waits(app);
+    let mut engine = TestEngine::new(app);
     let answer = engine.call(keyed("trade", "key", b"careless:plain table"));
     let Invoked::Ended { ended: Ended::Failed(error), .. } = answer else { panic!("{answer:?}") };
     assert!(error.starts_with("careless: table \"plain\" is not transactional"), "{error}");
@@ -192,7 +192,7 @@ fn an_attempt_that_lacks_room_in_a_transaction_leaves_no_record_of_it() {
         })
     });
     let cells = Table::new("cells").protocol(halfmoon::Protocol::HalfmoonWrite);
-    let mut engine = TestEngine::with_waits(app().table(cells).function_with(function));
+    let mut engine = TestEngine::new(app().table(cells).function_with(function));
     assert_eq!(on_real(&mut engine, "f", "debit"), (true, true));
 }
 

@@ -7,7 +7,6 @@ use halfmoon::testing::{self, FakeError};
 use halfmoon::{App, Ctx, Error, Function, Result};
 use halfmoon_roots::command::{Command, Ended};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 use tokio::sync::oneshot;
 
 use super::providers::Provider;
@@ -52,7 +51,7 @@ fn app(body: Body, provider: &Provider, refunds: &Gate) -> App {
 fn a_parked_call_makes_its_undo_calls_on_both_engines() {
     for (name, body, expected) in PARKED {
         let (provider, refunds) = (Provider::away(), Gate::new_open());
-        let mut engine = TestEngine::with_version(app(*body, &provider, &refunds), SAFE_DEFAULTS);
+        let mut engine = TestEngine::new(app(*body, &provider, &refunds));
         let id = engine.start();
         engine.until_parked(id);
         engine.trim_once_suspended();
@@ -73,7 +72,7 @@ fn a_parked_call_makes_its_undo_calls_on_both_engines() {
 #[test]
 fn force_makes_none() {
     let (provider, refunds) = (Provider::away(), Gate::new_open());
-    let mut engine = TestEngine::with_version(app(PARKED[0].1, &provider, &refunds), SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app(PARKED[0].1, &provider, &refunds));
     let id = engine.start();
     engine.until_parked(id);
     let (reply, cancelled) = oneshot::channel();
@@ -85,7 +84,7 @@ fn force_makes_none() {
 /// Cancels a call during its first request, and lets that succeed. Returns its end and its refunds.
 fn cancelled_while_it_runs(body: Body, is_taken_over: bool) -> (Ended, usize) {
     let (provider, refunds) = (Provider::slow(), Gate::new_open());
-    let mut engine = TestEngine::with_version(app(body, &provider, &refunds), SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app(body, &provider, &refunds));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     if is_taken_over {
@@ -126,8 +125,7 @@ fn a_call_without_undo_calls_ends_at_its_next_operation() {
 #[test]
 fn one_that_makes_none_is_killed() {
     let (provider, body): (_, Body) = (Provider::slow(), |ctx, provider| provider.charge(ctx));
-    let mut engine =
-        TestEngine::with_version(app(body, &provider, &Gate::default()), SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app(body, &provider, &Gate::default()));
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     engine.cancel(id);

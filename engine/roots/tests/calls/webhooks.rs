@@ -64,7 +64,7 @@ fn with_told() -> TestEngine {
         .function("set", |ctx, status| ctx.write("t", "status", status).map(|()| Vec::new()))
         .function("mark", |ctx, _| ctx.write("t", "k", "").map(|()| Vec::new()))
         .function("look", |ctx, _| ctx.read("t", "k").map(|_| Vec::new()));
-    TestEngine::with_waits(app)
+    TestEngine::new(app)
 }
 
 #[test]
@@ -98,7 +98,6 @@ fn an_answer_that_asks_for_another_delivery_frees_the_key_unless_something_has_c
 #[test]
 fn a_webhook_keeps_its_keys_for_a_week_and_any_function_for_its_own_time() {
     use halfmoon_wire::payload::KeptFor;
-    use halfmoon_wire::version::SAFE_DEFAULTS;
 
     let own =
         Function::new("own", |_, _| Ok(Vec::new())).keep_keys(std::time::Duration::from_secs(9));
@@ -106,7 +105,7 @@ fn a_webhook_keeps_its_keys_for_a_week_and_any_function_for_its_own_time() {
         ctx.spawn("own", "").map(|_| Response::text(200, ""))
     });
     let app = App::new().function_with(hook).function_with(own);
-    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app);
     engine.deliver("event");
     let entries = engine.entries();
     let times = entries.iter().flat_map(Entry::inits).map(|init| init.lineage.kept_for);
@@ -115,12 +114,6 @@ fn a_webhook_keeps_its_keys_for_a_week_and_any_function_for_its_own_time() {
         Vec::from_iter(times.take(2)),
         expected.map(|(time_s, is_minimum)| Some(KeptFor { time_s, is_minimum }))
     );
-
-    // An earlier node could not read that.
-    let mut engine = with_told();
-    engine.set_status(200);
-    engine.deliver("write");
-    assert!(engine.entries().iter().flat_map(Entry::inits).all(|it| it.lineage.kept_for.is_none()));
 }
 
 #[test]
@@ -132,7 +125,7 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
         Ok(Response::text(if request.header("signature") == Some("good") { 200 } else { 401 }, ""))
     };
     let function = Function::webhook("f", Webhook::new().header("signature"), check);
-    let mut engine = TestEngine::with_waits(App::new().function_with(function));
+    let mut engine = TestEngine::new(App::new().function_with(function));
     let [forged, real] = ["bad", "good"].map(|signature| engine.delivery("1", signature, "paid"));
     let forged = engine.invoke(forged);
     engine.until_at_gate(&gate, 1);

@@ -6,9 +6,8 @@ use halfmoon_wire::Incarnation;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX, narrow};
 use halfmoon_wire::payload::Body;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 
-use super::{Gate, OLDEST, TestEngine, keyed, returned};
+use super::{Gate, TestEngine, keyed, returned};
 
 fn keys(input: &[u8]) -> Vec<[u8; 4]> {
     let count: u32 = str::from_utf8(input).unwrap().parse().unwrap();
@@ -41,7 +40,7 @@ fn app(before_commit: &Gate) -> App {
 
 #[test]
 fn batches_on_the_same_objects_each_count_once_also_after_the_log_is_trimmed() {
-    let mut engine = TestEngine::with_version(app(&Gate::new_open()), SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app(&Gate::new_open()));
     let calls = ["a", "b", "c", "d"].map(|key| engine.invoke(keyed("add", key, b"3000")));
     let mut numbers = calls.map(|call| returned(&engine.answer(call)).unwrap()[0]);
     numbers.sort_unstable();
@@ -55,7 +54,7 @@ fn batches_on_the_same_objects_each_count_once_also_after_the_log_is_trimmed() {
 #[test]
 fn batches_that_meet_run_once_after_the_first_loss() {
     let gate = Gate::default();
-    let mut engine = TestEngine::with_version(app(&gate), SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app(&gate));
     // So no reservation ends while a thread of the worker waits for a processor.
     engine.world.round_ns = 5000;
     let first = ["a", "b"].map(|key| engine.invoke(keyed("add", key, b"600")));
@@ -77,7 +76,7 @@ fn a_transaction_that_only_reads_leaves_a_record_if_it_is_wide_and_its_function_
     };
     let app = app(&Gate::new_open()).function("look", look);
     let app = app.function_with(Function::new("only_look", look).read_only());
-    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    let mut engine = TestEngine::new(app);
     let (narrow, wide) = (narrow::READS_MAX, narrow::READS_MAX + 1);
     for (function, count, commits) in
         [("look", narrow, 0), ("only_look", wide, 0), ("look", wide, 1)]
@@ -93,7 +92,7 @@ fn a_transaction_that_only_reads_leaves_a_record_if_it_is_wide_and_its_function_
 fn an_object_takes_no_more_memory_or_log_among_ten_thousand_than_among_one_thousand() {
     let [few, many] = [1000, TXN_WRITES_MAX - 1].map(|count| {
         let gate = Gate::default();
-        let mut engine = TestEngine::with_version(app(&gate), SAFE_DEFAULTS);
+        let mut engine = TestEngine::new(app(&gate));
         let call = engine.invoke(keyed("add", "a", count.to_string().as_bytes()));
         engine.until_at_gate(&gate, 1);
         let memory = engine.budget.taken();
@@ -128,7 +127,7 @@ fn values_that_do_not_fit_into_the_record_together_are_stored() {
 }
 
 #[test]
-fn a_call_that_has_begun_before_the_upgrade_keeps_its_limits() {
+fn a_call_with_an_old_seed_keeps_its_limits() {
     let gate = Gate::default();
     let (at_gate, open) = (gate.clone(), Gate::new_open());
     let late = move |ctx: &mut Ctx, input: &[u8]| {
@@ -136,36 +135,31 @@ fn a_call_that_has_begun_before_the_upgrade_keeps_its_limits() {
         at_gate.pass();
         add(ctx, input, &open).or_else(|error| Ok(error.to_string().into_bytes()))
     };
-    let mut engine =
-        TestEngine::deployed_in(World::new(), app(&gate).function("late", late), OLDEST);
+    let mut engine = TestEngine::new(app(&gate).function("late", late));
     let count = (narrow::WRITES_MAX + 1).to_string();
-    let call = engine.invoke(keyed("late", "old", count.as_bytes()));
+    let _caller = engine.invoke(keyed("late", "old", count.as_bytes()));
     engine.until_at_gate(&gate, 1);
-    engine.world.set_version(SAFE_DEFAULTS);
-    engine.until("the upgrade", |engine| engine.inner.log().lane_version() == SAFE_DEFAULTS);
+    let mut engine = engine.killed_with_old_seeds();
     gate.open();
 
-    let answer = String::from_utf8(returned(&engine.answer(call)).unwrap().to_vec()).unwrap();
+    let answer = String::from_utf8(engine.result("late", "old", count.as_bytes())).unwrap();
     assert!(answer.contains("before lane version 13"), "{answer}");
     assert_eq!(engine.result("late", "new", count.as_bytes()), [1]);
 }
 
 #[test]
-fn batched_writes_are_wide_once_all_nodes_know_such_records() {
+fn batched_writes_are_wide() {
     let write_all = |ctx: &mut Ctx, input: &[u8]| {
         keys(input).iter().rev().try_for_each(|key| ctx.write("own", key, key))?;
         let values = ctx.read_many("own", &keys(input))?;
         Ok(values.iter().flatten().flat_map(|value| value.to_vec()).collect())
     };
-    for version in [OLDEST, SAFE_DEFAULTS] {
-        let function = Function::new("f", write_all).batched();
-        let app = App::new().table(Table::new("own")).function_with(function);
-        let mut engine = TestEngine::deployed_in(World::new(), app, version);
-        assert_eq!(engine.result("f", "1", b"2000"), keys(b"2000").concat());
+    let function = Function::new("f", write_all).batched();
+    let mut engine = TestEngine::new(App::new().table("own").function_with(function));
+    assert_eq!(engine.result("f", "1", b"2000"), keys(b"2000").concat());
 
-        let longest = engine.entries().iter().map(|entry| entry.writes().count()).max();
-        assert_eq!(longest > Some(narrow::WRITES_MAX), version == SAFE_DEFAULTS);
-    }
+    let longest = engine.entries().iter().map(|entry| entry.writes().count()).max();
+    assert!(longest > Some(narrow::WRITES_MAX), "{longest:?}");
 }
 
 #[test]

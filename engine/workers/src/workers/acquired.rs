@@ -413,10 +413,6 @@ impl Worker for AcquiredWorker {
         }
     }
 
-    fn is_current(&self) -> bool {
-        self.workers.processes.borrow().get(&self.id).is_none_or(|it| it.channel.is_current())
-    }
-
     fn vacate(&self) -> bool {
         let Some(slot) = self.slot.get() else { return true };
         let mut has_ended = false;

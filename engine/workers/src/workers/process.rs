@@ -218,8 +218,8 @@ impl WorkerProcess {
             self.messages_taken_this_turn += 1;
             if let Request::Hello { sdk, .. } = request {
                 tracing::debug!(pid = self.pid, sdk, "a worker is up");
-                self.outdated_sdk = halfmoon_channel::manifest::is_outdated(sdk)
-                    .then(|| sdk.chars().take(32).collect());
+                self.outdated_sdk =
+                    self.channel.is_outdated().then(|| sdk.chars().take(32).collect());
                 continue;
             }
 

@@ -160,7 +160,7 @@ impl Workers {
     /// Kills a worker whose SDK engines decline, before it gets an invocation.
     pub(super) fn kill_outdated(&self, id: WorkerId, version: Version, sdk: &str) {
         let why = format!(
-            "its SDK is {sdk}, and this release runs programs from 0.7.0 on: build it again, and deploy it"
+            "its SDK is {sdk}, and this release runs programs from 0.9.0 on: build it again, and deploy it"
         );
         let error = AcquireError::Outdated { function: None, why };
         self.start_errors.borrow_mut().insert(version, error);

@@ -129,24 +129,19 @@ impl Ops {
         Ok(record)
     }
 
-    /// Asks for the last step that the cluster knows of. `None`: the engine is too old for that.
-    pub(crate) async fn ask_for_last_step(&mut self, secret: &str) -> Result<Option<u64>> {
-        if !self.link.knows_sql_steps() {
-            return Ok(None);
-        }
-        self.link.send(&Operation::LastSqlStep { secret }).await.map(Some)
+    /// Asks for the last step that the cluster knows of.
+    pub(crate) async fn ask_for_last_step(&mut self, secret: &str) -> Result<u64> {
+        self.link.send(&Operation::LastSqlStep { secret }).await
     }
 
     /// That step, and the last one of this function.
     pub(crate) async fn take_earlier_steps(
         &mut self,
         secret: &str,
-        request: Option<u64>,
+        request: u64,
     ) -> Result<Vec<SqlStep>> {
         let mut steps = Vec::from_iter(self.sql_steps.get(secret).copied());
-        if let Some(request) = request
-            && let Answer::Value(last) = self.link.answer(request).await?
-        {
+        if let Answer::Value(last) = self.link.answer(request).await? {
             steps.extend(SqlStep::parse(&Value::new(last)));
         }
         steps.dedup();
@@ -161,7 +156,7 @@ impl Ops {
         has_run: bool,
     ) -> Result<()> {
         self.sql_steps.insert(secret.to_owned(), step);
-        if has_run && self.link.knows_sql_steps() {
+        if has_run {
             let id =
                 self.link.send(&Operation::NoteSqlStep { secret, step: &step.encode() }).await?;
             self.link.forget(id);

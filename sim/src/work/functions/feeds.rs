@@ -13,7 +13,6 @@ use halfmoon_api::objects::Object;
 use halfmoon_feeds::{FeedCommand, Hub, Keys, Limits, Pump, Reader, Start};
 use halfmoon_roots::command::{Command, NotDone};
 use halfmoon_roots::{Engine, carry_out};
-use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::outside::SHARED;
 use super::{Client, FunctionWork, TIMEOUT_NS};
@@ -71,7 +70,6 @@ impl FunctionWork {
 impl Client {
     /// Declares the feeds, starts this engine's readers, and writes until the run stops.
     pub(super) async fn use_feeds(mut self) -> Option<()> {
-        self.wait_until(|work| work.have_all(SAFE_DEFAULTS) || work.is_stopped.get()).await?;
         self.declare_feeds(true).await?;
 
         let usual = Limits::default();

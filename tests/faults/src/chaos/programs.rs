@@ -63,8 +63,6 @@ struct Account {
 /// The clients and the operator.
 pub(super) struct Programs {
     seed: u64,
-    /// Whether all engines have the program under test from the start.
-    is_all_current: bool,
     /// `None`: the machine has no PostgreSQL.
     outside: Option<Outside>,
     /// The flags that the engines need for the world outside, also in a restored cluster.
@@ -75,8 +73,7 @@ pub(super) struct Programs {
     waits_at: usize,
     accounts: Vec<Account>,
     imports: Imports,
-    /// `None` if some engines know no feeds.
-    readers: Option<Readers>,
+    readers: Readers,
     /// All random numbers and UUIDs that programs have drawn.
     drawn: Mutex<BTreeSet<String>>,
     /// How often each thing has happened.
@@ -112,14 +109,13 @@ impl Programs {
         }
         Ok(Self {
             seed,
-            is_all_current: options.upgrade_from.is_none(),
             outside,
             outside_flags,
             functions,
             waits_at,
             accounts,
             imports: Imports::default(),
-            readers: options.upgrade_from.is_none().then(Readers::default),
+            readers: Readers::default(),
             drawn: Mutex::default(),
             counts: Mutex::default(),
         })
@@ -164,7 +160,7 @@ impl Programs {
 impl Workload for Programs {
     fn deploy(&self, stage: &Stage) -> anyhow::Result<()> {
         NAMESPACES.iter().try_for_each(|namespace| Operator::new(self, stage).deploy(namespace))?;
-        self.readers.iter().try_for_each(|readers| readers.begin(self, stage))?;
+        self.readers.begin(self, stage)?;
         self.outside.as_ref().map_or(Ok(()), |outside| outside.deploy(stage))
     }
 
@@ -176,10 +172,8 @@ impl Workload for Programs {
                 scope.spawn(|| outside.run(self, stage));
             }
             scope.spawn(|| stage.note(self.imports.run(self, stage)));
-            if let Some(readers) = &self.readers {
-                scope.spawn(|| stage.note(readers.count(stage)));
-                scope.spawn(|| stage.note(readers.run(self, stage)));
-            }
+            scope.spawn(|| stage.note(self.readers.count(stage)));
+            scope.spawn(|| stage.note(self.readers.run(self, stage)));
             self.all_clients(stage, 0, |client| client.run());
         });
     }
@@ -211,7 +205,7 @@ impl Workload for Programs {
         driver.wait_until_ready()?;
         driver.supervise(|| {
             stage.note(audit::audit(self, stage, &stage.gateways, &audit::turns(self)));
-            self.readers.iter().for_each(|readers| stage.note(readers.audit(self, stage)));
+            stage.note(self.readers.audit(self, stage));
             stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;

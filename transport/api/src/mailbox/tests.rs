@@ -221,21 +221,6 @@ fn an_entry_of_an_earlier_lap_is_not_read_again() {
 }
 
 #[test]
-fn a_message_with_which_the_last_release_negotiates_is_read() {
-    let (memory, mut writer, mut reader) = new_ring();
-    let mut placement = writer.place(&[b"old"]).unwrap();
-    let header = &mut placement.header;
-    header[12] = 1;
-    let crc = crc32c(&[&header[..16], &header[20..], b"old"].concat());
-    header[16..20].copy_from_slice(&crc.to_le_bytes());
-
-    apply(&memory, &writes(&placement, b"old").remove(0));
-    writer.commit(&placement);
-    share_extent(&mut writer, &mut reader);
-    assert_eq!(reader.next(memory.words()), ReadResult::Message(b"old"));
-}
-
-#[test]
 fn an_extent_that_goes_backwards_or_is_more_than_a_lap_ahead_is_refused() {
     let mut reader = RingReader::new(SIZE, RING_ID);
     let (read, known) = (SIZE as u64, SIZE as u64 + 64);

@@ -7,7 +7,7 @@ use crate::{DecodeError, Reader, Writer, broken};
 
 /// This kind comes before that of a step whose argument hash is only for other versions.
 const KIND: u8 = 36;
-/// The same for any other argument hash. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+/// The same for any other argument hash.
 const KIND_WITH_OWN: u8 = 48;
 
 /// JSON with more levels counts as bytes. No SDK writes it.

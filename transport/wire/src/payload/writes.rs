@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A list is packed if it is long and in order. A reader then finds one write by a binary search, and pays
-//! nothing for the others. Packed lists exist since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+//! nothing for the others.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

@@ -147,8 +147,6 @@ pub(crate) struct Journals {
     result_bytes: usize,
     /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
     pub(super) max_bytes: usize,
-    /// Whether all nodes can read the parts of the encoding that J16 and J17 need.
-    has_safe_defaults: bool,
     pub(super) starts: Starts,
     /// The position at which the root began, or was last woken.
     pub(crate) began: SeqNum,
@@ -213,8 +211,7 @@ impl Journals {
     }
 
     /// Prepares for an attempt whose journals may have this many bytes.
-    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, has_safe_defaults: bool) {
-        self.has_safe_defaults = has_safe_defaults;
+    pub(crate) fn begin_attempt(&mut self, max_bytes: usize) {
         self.max_bytes = max_bytes.min(JOURNALS_MAX_BYTES);
     }
 
@@ -438,8 +435,7 @@ impl Journals {
             &mut Writer(&mut bytes),
             &mut argument_hashes,
         )?;
-        let has_no_undos = self.undos == Undos::None || broken!(UndosNotCarried);
-        if has_no_undos && self.has_safe_defaults {
+        if self.undos == Undos::None || broken!(UndosNotCarried) {
             Writer(&mut argument_hashes).u128(Slot::ROOT.0).u8(9);
         }
         // The limit is for answers. If the argument hashes find no room beside them, a resume warns of that.
@@ -517,7 +513,7 @@ impl Journals {
                 None => {}
             }
         }
-        if !reads.is_empty() && self.has_safe_defaults && !broken!(ReadsNotCarried) {
+        if !reads.is_empty() && !broken!(ReadsNotCarried) {
             reads.encode(out.u128(slot.0).u8(10));
         }
         Some(())

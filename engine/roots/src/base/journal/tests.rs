@@ -30,7 +30,7 @@ const fn plain(kind: Kind) -> Asked {
 fn woken_with(journals: &[u8]) -> Shared {
     let all = Shared::default();
     all.borrow_mut().begin_run(RunId(1), journals).unwrap();
-    all.borrow_mut().begin_attempt(JOURNALS_MAX_BYTES, false);
+    all.borrow_mut().begin_attempt(JOURNALS_MAX_BYTES);
     all
 }
 
@@ -110,7 +110,7 @@ fn journals_that_contradict_each_other_or_lack_a_value_are_not_whole() {
 
     let (all, operations) = (woken_with(&[]), [(read(1), Recorded::Value(&[0; 100]))]);
     for (max_bytes, is_whole) in [(99, false), (200, true)] {
-        all.borrow_mut().begin_attempt(max_bytes, false);
+        all.borrow_mut().begin_attempt(max_bytes);
         drop(attempt(&all, &operations));
         assert_eq!(after_wake(&all).is_some(), is_whole);
     }

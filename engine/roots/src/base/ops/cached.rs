@@ -214,7 +214,7 @@ impl EngineOps {
 
         cache.want(key, began);
         let base = Box::pin(fetch()).await?;
-        // C5: a storage node of an earlier release lets the stored value of a base land.
+        // C5: a base that is too long for a message lands in the memory of a worker.
         if !matches!(
             base,
             Base::TooOld | Base::Value(Some(Written { value: Some(Value::Landed(..)), .. }))

@@ -74,9 +74,6 @@ impl EngineOps {
             }
         }
 
-        if !self.base.has_safe_defaults() {
-            bases.clear();
-        }
         let of_records = records.iter().map(|(seq, wanted)| self.find_in_record(*seq, wanted));
         let caches_absent = bases.len() <= ABSENT_CACHED_MAX;
         let of_bases = bases.chunks(BASES_MAX);

@@ -33,10 +33,6 @@ impl reservations::ReservationIo for EngineReservationIo {
         self.base.executor.sleep_until(at_ns)
     }
 
-    fn can_claim_reads(&self) -> bool {
-        self.base.has_safe_defaults()
-    }
-
     fn pause(&self, object: &Object, line: Option<Line>) -> ObjectWait {
         count(&self.base.metrics.turns_total);
         if let Some(line) = line {

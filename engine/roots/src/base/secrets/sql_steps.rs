@@ -11,7 +11,6 @@ use bytes::Bytes;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, guarded};
 use halfmoon_wire::broken;
-use halfmoon_wire::version::SAFE_DEFAULTS;
 
 use super::cache::Cache;
 use super::secret_object;
@@ -47,7 +46,7 @@ pub(crate) async fn last(
 
 /// Notes a step that has committed. It is written at once, or after the pause, unless a later one follows.
 pub(crate) fn note(base: &Rc<Base>, namespace: &str, secret: &str, step: Bytes) {
-    if !base.log.is_version_active(SAFE_DEFAULTS) || broken!(SqlStepForgotten) {
+    if broken!(SqlStepForgotten) {
         return;
     }
     let mut unwritten = base.secrets.sql_steps.unwritten.borrow_mut();

@@ -212,7 +212,7 @@ fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<
     match deployed.filter(may_run).filter(|_| !broken!(OldBinaryAsked)) {
         Some(function @ Function { version, spec, .. }) => {
             let lineage =
-                base.lineage_for(function, Lineage { declared_at: None, ..request.lineage });
+                Lineage { declared_at: None, kept_for: spec.kept_for(), ..request.lineage };
             let queuing = match version.0 != request.version && request.launch == Launch::Plain {
                 true => queues::place_anyhow(function, &request.input.value.bytes()),
                 false => request.queuing,

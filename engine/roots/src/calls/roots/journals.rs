@@ -52,9 +52,7 @@ pub(super) async fn begin(
         begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
         journals.borrow_mut().began = attempt.began();
     }
-    journals
-        .borrow_mut()
-        .begin_attempt(max_bytes(root, attempt, function), base.has_safe_defaults());
+    journals.borrow_mut().begin_attempt(max_bytes(root, attempt, function));
     Ok(Some(Slot::ROOT))
 }
 

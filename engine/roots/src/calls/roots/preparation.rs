@@ -85,7 +85,7 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
         trace: span.as_ref().and_then(trace::Open::place),
         launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
         provenance: invoke.provenance,
-        lineage: base.lineage_for(&function, Lineage::default()),
+        lineage: Lineage { kept_for: function.spec.kept_for(), ..Lineage::default() },
         queuing,
     };
     root.origin.replace(Origin::Request(Box::new(request)));

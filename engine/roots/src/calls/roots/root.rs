@@ -251,7 +251,7 @@ impl Root {
 
         let seed = base.log.sequencer_time_ns().map(|began_ns| {
             let secret = earlier.map_or_else(|| base.random.draw(), |seed| seed.secret);
-            Seed { secret, began_ns, has_key, is_compared: base.has_safe_defaults() }
+            Seed { secret, began_ns, has_key, is_compared: true }
         });
         self.own_seed.set(Some((cursor, seed)));
         seed

@@ -263,7 +263,7 @@ pub(super) async fn suspend_for(
     Box::pin(attempt.suspend_idle(rest, suspension, reached)).await
 }
 
-/// What a root rests for, by the sequencer's clock. `None`: it does not rest, or some node knows no Suspend.
+/// What a root rests for, by the sequencer's clock. `None`: it does not rest, or that clock is not known yet.
 fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
     let (here_ns, now_ns) = (base.now_ns(), base.log.sequencer_time_ns()?);
     let (life, attempts) = (root.life.borrow(), root.attempts());

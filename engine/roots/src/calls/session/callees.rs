@@ -222,8 +222,8 @@ impl Session {
 
     /// Refuses an input that is too long. Returns whether it did.
     pub(super) fn refuses_input(&self, id: u64, input: &Value) -> Result<bool, WorkerLost> {
-        // An earlier release may attempt a tree without a seed, too, and it takes any value as an input. All
-        // attempts have to get the same answer.
+        // A tree without a seed has begun under a release that took any value as an input. All attempts have
+        // to get the same answer.
         let len = input.len_bytes();
         if len <= INPUT_MAX_BYTES || self.attempt.identity().seed.is_none() {
             return Ok(false);

@@ -111,7 +111,7 @@ impl Session {
     }
 
     /// Notes that a cancel may have something to undo.
-    pub(super) fn note_undo(&self) {
+    fn note_undo(&self) {
         if !broken!(UndosUnnoticed) {
             self.tree.journals.borrow_mut().undos = Undos::Noted;
         }

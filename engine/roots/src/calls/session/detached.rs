@@ -176,7 +176,7 @@ impl Session {
             trace: self.plan.trace,
             launch,
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
-            lineage: self.calls.base.lineage_for(callee, lineage),
+            lineage: Lineage { kept_for: callee.spec.kept_for(), ..lineage },
             queuing: None,
         }
     }

@@ -241,9 +241,7 @@ impl Session {
         let name = begun.name.as_deref();
         let recorded = self.attempt.record_side_effect(name, Value::Bytes(own.clone())).await?;
 
-        // After `Done`, an older worker makes its next side effect without asking.
-        let is_own = recorded.as_ref().is_ok_and(|recorded| recorded.bytes() == own);
-        if !is_own || !self.worker.is_current() {
+        if !recorded.as_ref().is_ok_and(|recorded| recorded.bytes() == own) {
             return Ok(self.reply_outcome(id, recorded)?);
         }
         self.worker.journal(|recorder| self.worker.record(recorder, Some(Recorded::Value(&own))));

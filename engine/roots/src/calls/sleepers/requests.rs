@@ -143,11 +143,10 @@ async fn try_cancel(
     Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
 }
 
-/// Whether a root can be told of a cancel. One that does not wait needs journals for that, and engines that
-/// all listen.
+/// Whether a root can be told of a cancel. One that does not wait needs journals for that.
 pub(crate) fn can_be_told(base: &Base, init: &Init) -> bool {
     let has_journals = init.mode == Mode::Halfmoon && init.seed.is_some();
-    has_journals && base.has_safe_defaults() || may_wait(base, init)
+    has_journals || may_wait(base, init)
 }
 
 /// Whether a root is a child, or the function that it began with waits.

@@ -106,7 +106,7 @@ async fn write_all(
     }
 
     let mut kept = 0;
-    let is_wide = outside::is_wide(&ops, &as_logged(base, declared, base.log.applied()));
+    let is_wide = as_logged(base, declared, base.log.applied()).is_in_log();
     for (index, some) in
         writes.chunks(if is_wide { WIDE_AT_ONCE_MAX } else { AT_ONCE_MAX }).enumerate()
     {
@@ -117,7 +117,7 @@ async fn write_all(
 
         let held = base.hold(base.log.applied());
         let table = as_logged(base, declared, held.get());
-        let parts = outside::parts(&ops, &table, some);
+        let parts = outside::parts(&table, some);
         let write = async |part| match existing {
             Existing::Replaced => {
                 write_part(base, &table, part, held.get()).await.map(|()| Some(0))

@@ -87,12 +87,12 @@ impl<'a> Client<'a> {
                     self.dice.add_changes(&mut ops);
                 }
                 let may_wait = Programs::has_waits(self.account.namespace);
-                if self.programs.is_all_current && self.dice.one_in(2) {
+                if self.dice.one_in(2) {
                     let fits =
                         lock(&self.account.ledger).bytes_read_by(&ops) <= READ_WITH_WAIT_MAX_BYTES;
                     self.dice.add_tally(&mut ops, may_wait && fits);
                 }
-                if self.programs.is_all_current && self.dice.one_in(8) {
+                if self.dice.one_in(8) {
                     ops.insert(self.dice.0.index(ops.len() + 1), Op::WideTransaction);
                 }
                 if may_wait {
@@ -243,8 +243,6 @@ impl<'a> Client<'a> {
         };
 
         let call = match self.route {
-            // An earlier release has another default.
-            _ if !self.programs.is_all_current => call.linearizable(),
             Route::InTurn { cursor: Some(cursor) } if self.dice.one_in(4) => {
                 call.header(header::CONSISTENCY, "sequential").cursor(cursor)
             }

@@ -40,8 +40,7 @@ impl Dice {
         self.list(|dice| dice.op(0))
     }
 
-    /// Puts operations among the others that a release without waits lacks: a scan, a read of many objects,
-    /// and a wait, each one time in two.
+    /// Puts a scan, a read of many objects and a wait among the other operations, each one time in two.
     pub(super) fn add_wait(&mut self, ops: &mut Vec<Op>) {
         // One wait in eight is long enough for the log to be trimmed meanwhile.
         let ms_max = if self.one_in(8) { 4000 } else { 400 };
@@ -85,7 +84,7 @@ impl Dice {
         }
     }
 
-    /// Puts an increment without a transaction among the other operations. An earlier release would lose it.
+    /// Puts an increment without a transaction among the other operations.
     pub(super) fn add_tally(&mut self, ops: &mut Vec<Op>, may_wait: bool) {
         let between = match self.0.below(6) {
             0 => vec![self.op(1)],
