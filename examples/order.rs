@@ -14,7 +14,7 @@ fn order(ctx: &mut Ctx, (order_id, seat): (String, String)) -> Result<String> {
     SEATS.put(ctx, &seat, "held")?;
     FREE_SEAT.undo(ctx, &seat)?;
 
-    let deadline = ctx.after(Duration::from_secs(3 * 24 * 3600))?;
+    let deadline = ctx.after(Duration::from_hours(3 * 24))?;
     if PAYMENTS.promise(ctx, &order_id, deadline)?.is_none() {
         REMINDERS.put(ctx, &order_id, "please pay")?;
         PAYMENTS.promise(ctx, &order_id, None)?;

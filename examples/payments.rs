@@ -73,7 +73,7 @@ fn main() {
     let mut app = App::new().table(Table::from(ORDERS).transactional());
     for function in functions {
         // Some providers take minutes.
-        app = app.function_with(function.timeout(Duration::from_secs(300)));
+        app = app.function_with(function.timeout(Duration::from_mins(5)));
     }
     halfmoon::serve(app)
 }

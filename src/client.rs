@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 use crate::cli::Target;
 
 /// How long a command that makes many requests repeats one of them. A failover takes less.
-const REPEAT_FOR: Duration = Duration::from_secs(60);
+const REPEAT_FOR: Duration = Duration::from_mins(1);
 /// The pause before a request is repeated.
 const REPEAT_AFTER: Duration = Duration::from_millis(250);
 /// How long a command waits for a cluster that was started just before it. That usually takes a second.

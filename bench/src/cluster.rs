@@ -29,7 +29,7 @@ use crate::log_client::LogClient;
 /// The node id of the benchmark's log client, which joins the cluster like an engine.
 const BENCH_NODE: NodeId = NodeId(99);
 /// How long a cluster may take to come up.
-pub(crate) const UP_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const UP_WITHIN: Duration = Duration::from_mins(1);
 
 /// The options of a cluster that a benchmark starts.
 #[derive(Debug, Clone, clap::Args)]

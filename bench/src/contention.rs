@@ -30,7 +30,7 @@ use verdict::Verdict;
 /// The namespace of the benchmark's functions.
 const NAMESPACE: &str = "contention";
 /// How long a call may take before it counts as failed. With 256 clients, each call waits for 255 others.
-const CALL_WITHIN: Duration = Duration::from_secs(60);
+const CALL_WITHIN: Duration = Duration::from_mins(1);
 /// How long the number of dispatched orders may stay the same before the missing ones count as lost.
 const STUCK_AFTER: Duration = Duration::from_secs(20);
 /// How often the number of dispatched orders is polled.

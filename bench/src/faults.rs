@@ -126,9 +126,9 @@ const FIRST_REPLACED: u32 = 2;
 /// The number of storage nodes in a cluster.
 const STORAGE_NODES: usize = 3;
 /// How long a spare may take to appear. The last one may just have been used.
-const SPARE_WITHIN: Duration = Duration::from_secs(60);
+const SPARE_WITHIN: Duration = Duration::from_mins(1);
 /// How long a new member may take to copy the state.
-const COPIED_WITHIN: Duration = Duration::from_secs(120);
+const COPIED_WITHIN: Duration = Duration::from_mins(2);
 /// How often the cluster is polled while a storage node is replaced.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 

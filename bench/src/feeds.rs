@@ -65,7 +65,7 @@ pub struct Measured {
 }
 
 pub(crate) fn app() -> App {
-    let fed = Table::new(FED).feed(Duration::from_secs(600));
+    let fed = Table::new(FED).feed(Duration::from_mins(10));
     App::new()
         .table(fed)
         .table(Table::new(PLAIN).transactional())

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cli::{Cert, CertIssue, CertNew, CertRevoke, CertShow};
 use crate::commands::print;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 pub(crate) fn run(options: &Cert) -> anyhow::Result<ExitCode> {
     match options {

@@ -26,7 +26,7 @@ use crate::commands::{print, python};
 use crate::config::{Origin, Origins};
 
 /// How long the cluster may take to come up before `dev` says where to look for the reason.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) fn run(options: &Dev, common: Common, origins: &Origins) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();

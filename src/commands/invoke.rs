@@ -22,7 +22,7 @@ use crate::commands::text::{bytes_text, json_on_one_line};
 const STILL_RUNNING: u8 = 75;
 
 /// A longer time of `--at` counts as this one, which can still be written as a date. Engines refuse both.
-const PAUSE_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 3600);
+const PAUSE_MAX: Duration = Duration::from_hours(1000 * 365 * 24);
 
 /// What `--json` prints.
 #[derive(Serialize)]
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn a_unit_that_may_be_minutes_or_months_is_refused() {
         assert!(["5M", "5 M", "1h30M", "1M 2d"].iter().all(|time| pause_of(time).is_err()));
-        assert_eq!(pause_of("5m").unwrap(), Some(Duration::from_secs(300)));
+        assert_eq!(pause_of("5m").unwrap(), Some(Duration::from_mins(5)));
         assert!(pause_of("5months").unwrap().is_some());
         assert_eq!(pause_of("2027-01-31T09:00:00Z").unwrap(), None);
     }

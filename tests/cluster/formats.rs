@@ -169,7 +169,7 @@ async fn check_schedule(dev: &Dev) {
     };
     let before = beats().await.len();
     until("further runs", async || beats().await.len() > before + 1).await;
-    let year = Duration::from_secs(365 * 24 * 3600);
+    let year = Duration::from_hours(365 * 24);
     let is_gap =
         |times: &[SystemTime]| times[1] > times[0] + 2 * BEAT && times[1] < times[0] + year;
     assert!(!beats().await.windows(2).any(is_gap), "some times have no run");

@@ -35,7 +35,7 @@ const CLIENTS: usize = 4;
 /// The pause of a client between two transfers.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long elections, exports or the balancer may take before a test gives up.
-const PATIENCE: Duration = Duration::from_secs(900);
+const PATIENCE: Duration = Duration::from_mins(15);
 
 /// Checks a condition now and then, because each check costs the servers time.
 fn until(what: &str, mut condition: impl FnMut() -> bool) {

@@ -242,7 +242,7 @@ fn every_port_refuses_other_nodes_and_clients_and_says_why() {
     let request = CertificateRequest {
         names: vec![Name::new("alice", "staging").unwrap()],
         hosts: Vec::new(),
-        lifetime: Duration::from_secs(86_400),
+        lifetime: Duration::from_hours(24),
     };
     authority.issue(&request, Path::new(&cluster.path("staging"))).unwrap();
 

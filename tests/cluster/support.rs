@@ -27,7 +27,7 @@ pub static HALFMOON: LazyLock<&str> = LazyLock::new(|| match std::env::var("PROG
 });
 
 /// How long anything may take before a test gives up.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_mins(1);
 /// A test that fails shows this much of the log of its cluster.
 const LOG_LINES_SHOWN: usize = 100;
 

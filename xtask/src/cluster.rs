@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::run::{must_run, target};
 
-const UP_WITHIN: Duration = Duration::from_secs(300);
+const UP_WITHIN: Duration = Duration::from_mins(5);
 
 /// A cluster is stopped and deleted when this is dropped.
 pub(crate) struct Cluster {

@@ -13,7 +13,7 @@ const USUAL_CALLS: [&str; 3] = ["update_sized", "[{random:1000000},100]", "--key
 /// These last for two minutes.
 const USUAL_ROUNDS: [&str; 2] = ["--clients=1,64", "--rounds=24"];
 /// How long an engine may take to read the keys of a day.
-const KEYS_READ_WITHIN: Duration = Duration::from_secs(3600);
+const KEYS_READ_WITHIN: Duration = Duration::from_hours(1);
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {

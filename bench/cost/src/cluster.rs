@@ -30,7 +30,7 @@ const REQUESTS_MAX: usize = 1 + MEMBERS.len() + ENGINES.len() + MEMBERS.len() * 
 /// The time between two appends, on the cluster's clock.
 const APPEND_EVERY: Duration = Duration::from_micros(100);
 /// The real time after which a wait fails.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_mins(2);
 
 type Storage = halfmoon_storage::Role<Rdma, ReactorDisk>;
 

@@ -39,7 +39,7 @@ const VALUES_PER_FILL: u64 = 200;
 /// The most calls of `fill` at once.
 const FILLS_MAX: usize = 10;
 /// How long one call of `fill` may take.
-const FILL_WITHIN: Duration = Duration::from_secs(120);
+const FILL_WITHIN: Duration = Duration::from_mins(2);
 /// How long a call may take before it counts as failed.
 const CALL_WITHIN: Duration = Duration::from_secs(30);
 

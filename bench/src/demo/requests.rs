@@ -21,7 +21,7 @@ use crate::load::{Call, Calls, Schedule, open_loop};
 use crate::random::random_from;
 
 /// How long a client repeats a change until it has an answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const ANSWER_WITHIN: Duration = Duration::from_mins(1);
 /// How long one attempt of a change may take.
 const ATTEMPT_WITHIN: Duration = Duration::from_secs(15);
 /// How long a request of the mix may take. It is sent once.
@@ -31,7 +31,7 @@ const ORDERS_WITHIN: Duration = Duration::from_secs(45);
 /// The pause before the audit reads the orders again.
 const ORDERS_PAUSE: Duration = Duration::from_millis(500);
 /// How long one call may take that reads a part of the state, or that fills a part of the tables.
-const PART_WITHIN: Duration = Duration::from_secs(60);
+const PART_WITHIN: Duration = Duration::from_mins(1);
 
 /// The answers to clients so far. All clients share this collection.
 #[derive(Clone, Default, Debug)]

@@ -10,7 +10,7 @@ use super::{Outcome, Sample};
 
 /// A trend leaves out the beginning of the load: this much time, or a third of the load's duration if that is
 /// less.
-const SETTLED_AFTER: Duration = Duration::from_secs(300);
+const SETTLED_AFTER: Duration = Duration::from_mins(5);
 /// A figure is level if it grows by no more than this share of its median, or by no more than its noise. The
 /// noise is how much the figure varies without a leak.
 const GROWTH_SHARE: f64 = 0.1;

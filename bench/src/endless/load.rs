@@ -18,7 +18,7 @@ use crate::load::histogram;
 use crate::random::random_from;
 
 /// How long a call may take, with all attempts, before it counts as failed.
-const CALL_WITHIN: Duration = Duration::from_secs(60);
+const CALL_WITHIN: Duration = Duration::from_mins(1);
 /// The number of counters.
 const COUNTERS: u64 = 64;
 

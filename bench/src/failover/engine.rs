@@ -35,7 +35,7 @@ const ROOTS_WITHIN: Duration = Duration::from_secs(2);
 /// How often an engine's roots are polled.
 const POLL_EVERY: Duration = Duration::from_millis(1);
 /// How long a takeover may take.
-const TAKEN_OVER_WITHIN: Duration = Duration::from_secs(60);
+const TAKEN_OVER_WITHIN: Duration = Duration::from_mins(1);
 
 /// The results for one death of an engine.
 #[derive(Clone, Copy, Debug, Serialize)]

@@ -31,7 +31,7 @@ const LOAD_BEFORE_AND_AFTER: Duration = Duration::from_secs(5);
 const GONE_FOR: Duration = Duration::from_secs(3);
 /// The timeout of each long wait: for a spare, for the new epoch, for the copy of the state, and for writing
 /// or reading all values.
-const WAIT_MAX: Duration = Duration::from_secs(600);
+const WAIT_MAX: Duration = Duration::from_mins(10);
 /// How often the progress of the replacement is polled.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// The most appends without an answer. Further ones wait before they are made.

@@ -18,7 +18,7 @@ use crate::log_client::{LogClient, TAG};
 /// The id of the client that reads the log.
 const READER_NODE: NodeId = NodeId(98);
 /// How long reading the log may take.
-const READ_WITHIN: Duration = Duration::from_secs(300);
+const READ_WITHIN: Duration = Duration::from_mins(5);
 
 /// The findings in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]

@@ -32,7 +32,7 @@ pub(super) const STORE_PARTS: u8 = 8;
 /// An update writes an object and a result.
 const VALUES_OF_UPDATE: f64 = 2.0;
 /// How long the nodes may take to fold and merge what they have got.
-const SETTLED_WITHIN: Duration = Duration::from_secs(120);
+const SETTLED_WITHIN: Duration = Duration::from_mins(2);
 /// They have done so if each needs less time than this for it in a second, in ns.
 const IDLE_NS: f64 = 3e7;
 /// The clients of a light, a usual and a heavy load. The loads take turns, in this many rounds.

@@ -26,7 +26,7 @@ use crate::rounds::{self, COLUMNS, Interval, Load, Rounds, remarks};
 const WRITTEN_AT_ONCE: u32 = 2000;
 /// Engines read the address of a store again within this time, and storage nodes fold the log.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
-const WAIT_MAX: Duration = Duration::from_secs(3600);
+const WAIT_MAX: Duration = Duration::from_hours(1);
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]

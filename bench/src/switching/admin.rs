@@ -17,7 +17,7 @@ use crate::demo::Protocol;
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// How long engines may refuse to set a table's protocol to `auto`. They refuse for a moment after their
 /// start.
-const ACCEPTED_WITHIN: Duration = Duration::from_secs(60);
+const ACCEPTED_WITHIN: Duration = Duration::from_mins(1);
 /// The pause before an engine is asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The metric that counts the bytes of the log, including those that are trimmed.

@@ -30,7 +30,7 @@ const LARGE_IN_FLIGHT_MAX: usize = 8;
 /// How long the other end may take to answer.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 /// How long all small messages of a round may take. An emulated adapter carries about a thousand in a second.
-const SMALL_WITHIN: Duration = Duration::from_secs(120);
+const SMALL_WITHIN: Duration = Duration::from_mins(2);
 /// The longest wait between two turns. A transport checks its deadlines only in a turn.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(100);
 

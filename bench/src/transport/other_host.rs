@@ -22,7 +22,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// How long the other machine may refuse the connection, because its program is just starting.
 const SERVES_WITHIN: Duration = Duration::from_secs(2);
 /// How long one side waits for a line. A measurement ends well within this time.
-const LINE_WAIT_MAX: Duration = Duration::from_secs(600);
+const LINE_WAIT_MAX: Duration = Duration::from_mins(10);
 /// The longest line is a diagnosis, which has a few KiB for each port of the host.
 const LINE_MAX_BYTES: u64 = 1 << 20;
 /// The most sizes of messages in one measurement.

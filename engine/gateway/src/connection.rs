@@ -62,7 +62,7 @@ pub(super) use stream::StreamPlaces;
 const HEAD_MAX_BYTES: usize = 32 * 1024;
 /// How long a connection may stay idle. Proxies keep idle connections for a minute, some for ten. If the
 /// gateway closes one first, the proxy loses a request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(11 * 60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(11);
 /// How long the head of a request may take to arrive, from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the gateway checks at first whether a waiting client is still there. The checks become rarer as
@@ -73,7 +73,7 @@ const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a place is needed, a client loses its own once it has held up its request or its answer for this long.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// How long a client may go without reading a byte of its answer.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// How long a refused client may keep sending. A client counts as *refused* if it was answered before its
 /// whole request was read. The gateway lets it go on, because many clients read their answer only after they
@@ -91,7 +91,7 @@ const DISCARD_PIECE_BYTES: usize = 64 * 1024;
 
 /// TCP keep-alive: how long a connection is silent before the first probe. With the two values below, the
 /// gateway notices after two minutes that a client's machine or network is gone.
-const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
+const KEEPALIVE_AFTER: Duration = Duration::from_mins(1);
 /// The pause between two probes.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(15);
 /// The number of probes without an answer after which the connection ends.

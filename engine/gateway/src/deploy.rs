@@ -36,7 +36,7 @@ const HINT: &str = "a function binary is an executable whose main ends with half
 /// The longest name of a program, in bytes. No name of a file is longer.
 const PROGRAM_MAX_BYTES: usize = 255;
 /// How long the whole deployment may take.
-pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
+pub(super) const DEPLOY_WITHIN: Duration = Duration::from_mins(2);
 
 /// A file that is removed when this is dropped.
 struct TemporaryBinary(PathBuf);

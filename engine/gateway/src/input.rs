@@ -13,7 +13,7 @@ use super::headers;
 use super::room::{ReceivedBody, Share};
 
 /// How long a request's body may take to arrive.
-const BODY_WITHIN: Duration = Duration::from_secs(60);
+const BODY_WITHIN: Duration = Duration::from_mins(1);
 
 /// The byte order mark that some editors and Windows put in front of text in UTF-8.
 pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";

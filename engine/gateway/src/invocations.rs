@@ -50,7 +50,7 @@ use naming::whole_id;
 /// How long a cancel request waits for the invocation to end. If no attempt is under way, it ends at once.
 const CANCEL_WITHIN: Duration = Duration::from_secs(2);
 /// The longest time that a request for an invocation waits for its end. Proxies usually allow no more.
-const WAIT_MAX: Duration = Duration::from_secs(60);
+const WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// The sender of a request, and the headers of the request.
 #[derive(Clone)]

@@ -28,7 +28,7 @@ use super::{Context, input};
 /// How long a client waits if its request does not say how long.
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// How long a client may wait at most.
-const DEADLINE_MAX: Duration = Duration::from_secs(600);
+const DEADLINE_MAX: Duration = Duration::from_mins(10);
 /// How long the main thread may take to make a call sure to run. It gives up a second earlier.
 const KEPT_WITHIN: Duration = Duration::from_secs(3);
 /// How long a refusal waits for a look at its key. That takes a round trip to the sequencer, and a read.

@@ -29,7 +29,7 @@ use super::routes::InPath;
 use super::{Context, input, tables};
 
 /// How long the main thread may take for one page or batch.
-const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+const ANSWER_WITHIN: Duration = Duration::from_mins(1);
 /// A request to count objects begins no further page after this time. Lists of tables wait for it.
 const COUNT_FOR: Duration = Duration::from_secs(1);
 /// A request to drop a table begins no further page after this time.

@@ -56,7 +56,7 @@ impl ManifestReader for FakeManifestReader {
         _: &Runnable,
         _: Variables,
     ) -> Result<Vec<u8>, ReadManifestError> {
-        Err(ReadManifestError::Timeout { within: Duration::from_secs(60), printed: String::new() })
+        Err(ReadManifestError::Timeout { within: Duration::from_mins(1), printed: String::new() })
     }
 }
 

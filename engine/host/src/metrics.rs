@@ -331,7 +331,7 @@ mod tests {
         let metrics = Metrics::default();
         count(&metrics.requests_total);
         metrics.answered(Duration::from_micros(250));
-        metrics.answered(Duration::from_secs(60));
+        metrics.answered(Duration::from_mins(1));
         metrics.taken_over(Duration::from_millis(1500));
         let text = metrics.to_prometheus();
         assert!(text.contains("\nhalfmoon_requests_total 1\n"), "{text}");

@@ -32,7 +32,7 @@ const TEND_EVERY_NS: u64 = 500_000_000;
 /// engines share them with the workers.
 const CONNECTIONS_MAX: u16 = 16;
 /// A database that was not used for this long is closed. Its address is usually in no secret any more.
-const UNUSED_MAX: Duration = Duration::from_secs(60);
+const UNUSED_MAX: Duration = Duration::from_mins(1);
 /// The longest file with authorities. Those of a whole machine take a fifth of this.
 const AUTHORITIES_MAX_BYTES: u64 = 1 << 20;
 

@@ -33,7 +33,7 @@ use serde::Deserialize;
 pub use runtimes::Runtimes;
 
 /// Y11. How much [own time](crate::own_time) a bundle may take to start. It imports all its packages first.
-pub(crate) const START_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const START_WITHIN: Duration = Duration::from_mins(1);
 /// The most bytes of all files of a bundle. A zip may claim a thousand times its own size.
 const UNPACKED_MAX_BYTES: u64 = 1 << 30;
 /// The most files and directories of a bundle. Large sets of packages have some 30,000.

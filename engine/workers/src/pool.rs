@@ -159,7 +159,7 @@ impl PoolConfig {
             workers_max: (cores * 16).clamp(32, 256) + DEPTH_MAX,
             workers_min: cores * 2,
             queue_max: 32 * 1024,
-            idle_for: Duration::from_secs(60),
+            idle_for: Duration::from_mins(1),
             processors: cores.max(1),
         }
     }

@@ -18,13 +18,13 @@ use serde::{Deserialize, Serialize};
 /// How long the others may take to answer. After that, the program is blamed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 /// How long a probe stands. Then it is asked anew, and the old verdict holds meanwhile.
-const ASKED_FOR: Duration = Duration::from_secs(60);
+const ASKED_FOR: Duration = Duration::from_mins(1);
 /// How long an engine that has started a program may be silent (B3). A host reboots in this time.
-const TRUSTED_FOR: Duration = Duration::from_secs(600);
+const TRUSTED_FOR: Duration = Duration::from_mins(10);
 /// How long a failed start is remembered after the last call that has needed the program.
-const KEPT_FOR: Duration = Duration::from_secs(120);
+const KEPT_FOR: Duration = Duration::from_mins(2);
 /// The same if the program is deployed, and the fault is this host's.
-const DECLINED_KEPT_FOR: Duration = Duration::from_secs(3600);
+const DECLINED_KEPT_FOR: Duration = Duration::from_hours(1);
 /// The first pause between two tries (B4). It doubles up to [`ASKED_FOR`].
 const TRY_AFTER: Duration = Duration::from_secs(4);
 /// The most programs that are asked about at once. A host may lack the runtime of all bundles. Further

@@ -104,7 +104,7 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     assert_eq!(engine.invoke("order", b"").unwrap(), returned("unpaid"));
 
     let waiting = engine.start("order", b"").unwrap();
-    engine.advance(Duration::from_secs(36 * 3600)).unwrap();
+    engine.advance(Duration::from_hours(36)).unwrap();
     let cancelled = engine.start("order", b"").unwrap();
     engine.cancel(cancelled).unwrap();
     assert!(matches!(engine.result(cancelled), Some(Ended::Failed(_))));

@@ -200,7 +200,7 @@ pub struct Sender {
 const ENGINE_CHECK_PAUSE: Duration = Duration::from_secs(1);
 /// How long the other threads sleep. They need not watch the engine, because the process ends with its first
 /// thread.
-const LONG_SLEEP: Duration = Duration::from_secs(3600);
+const LONG_SLEEP: Duration = Duration::from_hours(1);
 
 /// Opens the channel that this process was started with. Returns `None` if there is none. `sdk` is the name
 /// and version of the worker's SDK. Call this only once.

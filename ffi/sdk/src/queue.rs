@@ -18,7 +18,7 @@ use crate::{AppError, Function};
 /// use halfmoon::{Function, Queue};
 ///
 /// const ACCOUNTS: Queue = Queue::new("accounts");
-/// const PROVIDER: Queue = Queue::new("provider").at_once(10).rate(100, Duration::from_secs(60));
+/// const PROVIDER: Queue = Queue::new("provider").at_once(10).rate(100, Duration::from_mins(1));
 ///
 /// # let (deposit, charge) = (Function::new("a", |_, _| Ok(vec![])), Function::new("b", |_, _| Ok(vec![])));
 /// let deposit = deposit.queue(ACCOUNTS.by("/account"));

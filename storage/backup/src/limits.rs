@@ -19,7 +19,7 @@ pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// may have to write 64 MiB first.
 pub const NEEDED_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(200);
 /// A backup fails if no storage node answers for this long while the state is read.
-pub const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub const SILENCE_MAX: Duration = Duration::from_mins(1);
 /// How many times storage nodes are asked for snapshots that fit together.
 pub const SNAPSHOTS_ATTEMPTS_MAX: u32 = 20;
 /// The pause before storage nodes are asked again, after too few of them had a snapshot.
@@ -49,14 +49,14 @@ pub const BUCKET_ADDRESS_MAX_BYTES: usize = 1024;
 /// How long it may take to connect to the store of a bucket, with TLS.
 pub const STORE_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request to a bucket fails if no bytes move for this long.
-pub const STALL_MAX: Duration = Duration::from_secs(60);
+pub const STALL_MAX: Duration = Duration::from_mins(1);
 /// How often [`STALL_MAX`] doubles after requests have stalled.
 pub const STALL_DOUBLINGS_MAX: u32 = 2;
 /// How long a request to a bucket is sent again. A store restarts within this time, and storage nodes keep
 /// their snapshots for longer.
-pub const STORE_RETRY_MAX: Duration = Duration::from_secs(300);
+pub const STORE_RETRY_MAX: Duration = Duration::from_mins(5);
 /// The same, before the store has ever answered. Its address may be wrong, so the user is told sooner.
-pub const FIRST_RETRY_MAX: Duration = Duration::from_secs(60);
+pub const FIRST_RETRY_MAX: Duration = Duration::from_mins(1);
 /// The same, before the service with the keys of the machine's role has ever answered. Only machines in a
 /// cloud have that service, and there it answers at once.
 pub const ROLE_RETRY_MAX: Duration = Duration::from_secs(3);

@@ -112,7 +112,7 @@ mod tests {
     fn a_node_that_was_paused_does_not_blame_the_sequencer() {
         let start = Instant::now();
         let mut contact = Contact::new(Epoch(4), start);
-        contact.pass_time(start + Duration::from_secs(60));
+        contact.pass_time(start + Duration::from_mins(1));
         assert_eq!(contact.answer(), says(4, SILENCE_PER_TURN_MAX));
     }
 }

@@ -25,7 +25,7 @@ pub const FETCH_RETRY: Duration = Duration::from_millis(50);
 pub const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most time that a slow peer gets for one message with records or state. That is enough for a link of
 /// 1 KiB/s.
-pub const PEER_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+pub const PEER_TIMEOUT_MAX: Duration = Duration::from_mins(10);
 /// The shortest time between two reports to the sequencer of how far the log is durable.
 pub const REPORT_EVERY: Duration = Duration::from_millis(2);
 /// A log gets a *mark* once nothing was written for this long. A mark is an empty batch, which says on disk
@@ -56,7 +56,7 @@ pub const STAGINGS_MAX: usize = 64;
 
 /// How long a starting node waits for the disk writes that its previous process has left under way. A disk
 /// that takes longer counts as broken.
-pub const LOCK_TIMEOUT: Duration = Duration::from_secs(600);
+pub const LOCK_TIMEOUT: Duration = Duration::from_mins(10);
 /// How often a waiting node checks whether old writes have ended.
 pub const LOCK_RETRY: Duration = Duration::from_millis(10);
 /// How often a waiting node logs that it waits for old writes.
@@ -113,7 +113,7 @@ pub const ROOM_FOR_MERGE_SHARE: u64 = 4;
 /// a fold since the last look at the disk.
 pub const ROOM_FOR_FOLD_FACTOR: u64 = 4;
 /// A full disk is logged again if there was room for this long in between.
-pub const ROOM_LOG_AFTER: Duration = Duration::from_secs(60);
+pub const ROOM_LOG_AFTER: Duration = Duration::from_mins(1);
 /// A node creates its reserve file (`reserve.rs`) only if the free room is at least this many times the size
 /// of the file.
 pub const ROOM_PLENTY: u64 = 3;
@@ -136,7 +136,7 @@ pub const SCRUB_PIECE_BYTES: usize = 1 << 20;
 /// the start itself reads much.
 pub const SCRUB_STORE_AFTER: Duration = Duration::from_secs(10);
 /// A large state store is read fast enough for its check to take about this long. So it is checked daily.
-pub const SCRUB_STORE_WITHIN: Duration = Duration::from_secs(12 * 60 * 60);
+pub const SCRUB_STORE_WITHIN: Duration = Duration::from_hours(12);
 /// The most bytes per second that such a check reads. That is enough for 10 TiB.
 pub const SCRUB_BYTES_PER_S_MAX: u64 = 256 << 20;
 
@@ -162,7 +162,7 @@ pub const SCANS_MAX: usize = 8;
 pub const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node keeps a snapshot that is not read. As long as it is kept, replaced values take room on the
 /// disk.
-pub const SNAPSHOT_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
+pub const SNAPSHOT_IDLE_MAX: Duration = Duration::from_mins(15);
 
 // Large values.
 
@@ -208,7 +208,7 @@ pub const STORE_FULL_BUFFERS_MAX: usize = 3;
 pub const STORE_UNMERGED_MAX: usize = 16;
 /// The state store counts as behind if one write, or one cycle of garbage collection, lasts this long. Both
 /// usually take less than a second, but may have to wait for a merge.
-pub const STORE_LAG_MAX: Duration = Duration::from_secs(60);
+pub const STORE_LAG_MAX: Duration = Duration::from_mins(1);
 /// How often a node looks whether its state store is behind, and how large that is.
 pub const STORE_WATCH_EVERY: Duration = Duration::from_secs(1);
 /// The journal of the embedded database is flushed once it has gained this many bytes. A flush of the log may
@@ -307,7 +307,7 @@ pub const REFILL_AFTER: Duration = Duration::from_secs(1);
 pub const REFILL_AFTER_PAUSE: Duration = Duration::from_secs(2);
 /// The longest time between two refills. A node that is slower than the others can miss a write without
 /// noticing.
-pub const REFILL_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const REFILL_EVERY: Duration = Duration::from_hours(24);
 /// After a refill, the next one waits this many times as long as the peers took to answer. So a lane that
 /// keeps failing does not keep the disks busy.
 pub const REFILL_REST_FACTOR: u32 = 4;
@@ -327,7 +327,7 @@ pub const FOLD_DELAY_DIVISOR: u32 = 5;
 pub const FOLD_AFTER_BYTES: u64 = 24 << 20;
 /// How long the result of a root with an idempotency key is kept by default, counted from the end of the
 /// root.
-pub const KEEP_RESULTS: Duration = Duration::from_secs(24 * 60 * 60);
+pub const KEEP_RESULTS: Duration = Duration::from_hours(24);
 /// The most bytes of the trimmed log that are kept by default, for members that lag behind. A member that
 /// lags further behind copies the state. A node reads all of them when it starts.
 pub const LAG_MAX_BYTES: u64 = 16 << 30;

@@ -41,7 +41,7 @@ const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
 
 /// How long the filled store may take to write its buffers. It may have to end a merge first.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
+const CLOSE_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The files that a directory may have before a restoration.
 const HARMLESS_FILES: [&str; 4] = ["lock", "lost+found", "identity", "identity.new"];

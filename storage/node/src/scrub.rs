@@ -38,7 +38,7 @@ pub struct ScrubPace {
 
 impl Default for ScrubPace {
     fn default() -> Self {
-        Self { every: Duration::from_secs(24 * 60 * 60), bytes_per_s: 8 << 20 }
+        Self { every: Duration::from_hours(24), bytes_per_s: 8 << 20 }
     }
 }
 

@@ -72,6 +72,6 @@ fn main() {
         .function("pay", json(pay))
         .async_function("pay_async", json_async(pay_async))
         .function("give", json(give))
-        .function_with(instalments.max_attempts(2).timeout(Duration::from_secs(120)));
+        .function_with(instalments.max_attempts(2).timeout(Duration::from_mins(2)));
     halfmoon::serve(app)
 }

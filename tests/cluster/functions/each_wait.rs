@@ -94,7 +94,7 @@ fn rounds(ctx: &mut Ctx, round: u32) -> Result<()> {
 /// Gets no answer from its provider, and has this many tries, a day apart. Its undo call books that number.
 fn saga(ctx: &mut Ctx, tries: u32) -> Result<()> {
     ctx.undo("book", format!(r#"["undone",{tries}]"#));
-    let away = || Err(Error::retry_after(Duration::from_secs(24 * 3600), "no answer"));
+    let away = || Err(Error::retry_after(Duration::from_hours(24), "no answer"));
     ctx.limit_next(Limits::new().max_attempts(tries)).try_side_effect_json(away)
 }
 

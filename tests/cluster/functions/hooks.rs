@@ -35,7 +35,7 @@ fn unlucky(ctx: &mut Ctx, request: Request) -> Result<Response> {
     }
     match &request.body[..] {
         b"fails" => Err(Error::app("no warehouse")),
-        b"retries" => Err(Error::retry_after(std::time::Duration::from_secs(600), "away")),
+        b"retries" => Err(Error::retry_after(std::time::Duration::from_mins(10), "away")),
         _ => Ok(Response::text(500, "sorry")),
     }
 }

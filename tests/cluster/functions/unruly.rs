@@ -58,7 +58,7 @@ fn recurse(depth: u64) -> u64 {
 /// Never returns.
 fn hang(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
     loop {
-        std::thread::sleep(Duration::from_secs(3600));
+        std::thread::sleep(Duration::from_hours(1));
     }
 }
 
@@ -144,9 +144,9 @@ fn main() {
         })
         .function("order", |_, _| Err("this version takes no orders".into()))
         .function("crash_once", crash_once)
-        .function_with(Function::new("wait", wait).timeout(Duration::from_secs(600)))
+        .function_with(Function::new("wait", wait).timeout(Duration::from_mins(10)))
         .function_with(
-            Function::new("linger", linger).timeout(Duration::from_secs(600)).max_attempts(2),
+            Function::new("linger", linger).timeout(Duration::from_mins(10)).max_attempts(2),
         )
         .function("forward", forward)
         .function("measure", measure)

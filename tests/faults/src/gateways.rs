@@ -13,7 +13,7 @@ use tokio::runtime::Runtime;
 
 /// How long anything may take to end once there are no faults. The limit is generous, because machines can be
 /// slow and the pauses between attempts grow. A real hang exceeds any limit.
-pub(crate) const END_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const END_WITHIN: Duration = Duration::from_mins(2);
 /// How long a client waits for one gateway. After that, it asks another one.
 pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 /// Pause before another gateway is asked.

@@ -42,7 +42,7 @@ const DISK_ALERT: &str = "HalfmoonDiskFillsUp";
 /// The prefix of the metrics that only nodes with certificates have.
 const CERTIFICATE_METRICS: &str = "halfmoon_certificate_";
 /// How long the cluster and Prometheus may take for each step.
-const STEP_MAX: Duration = Duration::from_secs(60);
+const STEP_MAX: Duration = Duration::from_mins(1);
 /// The pause between two checks of a condition.
 const PAUSE: Duration = Duration::from_millis(100);
 /// A node logs the address of its metrics right after one of these texts.

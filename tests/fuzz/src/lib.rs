@@ -19,7 +19,7 @@ use fastrand::Rng;
 use halfmoon_wire::{Crc32c, RECORD_HEADER_BYTES, encoded_len};
 
 /// A case that takes this long hangs. No case takes a second, even on a busy machine with a slow disk.
-const HANG: Duration = Duration::from_secs(120);
+const HANG: Duration = Duration::from_mins(2);
 
 /// The most accepted cases that are kept as further samples.
 const LEARNED_MAX: usize = 256;

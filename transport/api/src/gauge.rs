@@ -167,7 +167,7 @@ mod tests {
     #[test]
     fn a_thread_is_silent_from_its_last_update_on_unless_it_pauses() {
         let gauge = TrafficGauge::default();
-        let later = gauge.start + Duration::from_secs(60);
+        let later = gauge.start + Duration::from_mins(1);
         assert_eq!(gauge.silent_for(later), None, "the thread has not begun");
 
         gauge.update_if_due(

@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_very_long_yield_makes_a_thread_pause_in_proportion() {
-        let (took, day) = (3 * LONG, Duration::from_secs(24 * 3600));
+        let (took, day) = (3 * LONG, Duration::from_hours(24));
         for (took, debt) in [(took, took * DEBT_FACTOR), (day, DEBT_MAX)] {
             let (mut poller, before) = (under_load(), Instant::now());
             let after = before + took;

@@ -12,7 +12,7 @@ use crate::address::Address;
 use crate::connection::Connection;
 
 /// An older connection that was not used is closed, because a firewall may have forgotten it.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_mins(1);
 
 /// Its thread moves the bytes of all connections. They outlive the calls, and so any runtime of a call.
 pub static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {

@@ -16,10 +16,10 @@ use halfmoon_transport::NoRdma;
 const PAUSE_MIN: Duration = Duration::from_secs(30);
 
 /// The longest pause. After a network was repaired, RDMA is used again after this time at the latest.
-const PAUSE_MAX: Duration = Duration::from_secs(15 * 60);
+const PAUSE_MAX: Duration = Duration::from_mins(15);
 
 /// A lane that has used RDMA for this long has *lasted*. The failures before such a lane are forgotten.
-const LASTING: Duration = Duration::from_secs(5 * 60);
+const LASTING: Duration = Duration::from_mins(5);
 
 /// How long a node rests. In this time, the lane that has ended comes back: dialling takes less time, even
 /// with the three seconds that the negotiation of RDMA may take.

@@ -23,7 +23,7 @@ fn each_end_of_a_lane_over_tcp_names_its_own_reason() {
     assert_eq!(a.carrier(to_b), None);
 
     let (mut to_a, mut greetings) = (None::<LaneId>, 0);
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + Duration::from_mins(1);
     while greetings < 2 {
         assert!(Instant::now() < end, "the lane did not come up within a minute");
         for (transport, reactor) in [(&mut a, &reactor_of_a), (&mut b, &reactor_of_b)] {

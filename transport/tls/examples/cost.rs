@@ -69,7 +69,7 @@ fn time_messages(connection: &mut Connection, len: usize, messages: u32) -> Mess
 fn main() {
     // Certificates for both sides.
     let directory = std::env::temp_dir().join(format!("halfmoon-cost-{}", std::process::id()));
-    let lifetime = Duration::from_secs(86_400);
+    let lifetime = Duration::from_hours(24);
     let (authority, _) = Authority::create(&directory, "prod", lifetime).unwrap();
     let names = vec![Name::new("storage-1", "prod").unwrap()];
     let request = CertificateRequest { names, hosts: Vec::new(), lifetime };

@@ -28,7 +28,7 @@ const ISSUED: &str = "issued.pem";
 const AUTHORITY_HOLDER: &str = "authority";
 
 /// A new certificate is valid from this long before now, because the clocks of other machines may be behind.
-const CLOCK_SKEW: Duration = Duration::from_secs(3600);
+const CLOCK_SKEW: Duration = Duration::from_hours(1);
 
 /// An authority that signs the certificates of a cluster.
 pub struct Authority {

@@ -439,7 +439,7 @@ mod tests {
     /// Connects nodes of these clusters. One authority has signed both certificates.
     fn connect_clusters(clusters: [&str; 2]) -> Option<(Session, Session)> {
         let directory = tempfile::tempdir().unwrap();
-        let lifetime = Duration::from_secs(86_400);
+        let lifetime = Duration::from_hours(24);
         let (authority, _) = Authority::create(directory.path(), "prod", lifetime).unwrap();
         let [first, second] = clusters.map(|cluster| {
             let names = vec![Name::new("storage-1", cluster).unwrap()];
@@ -465,7 +465,7 @@ mod tests {
     #[test]
     fn a_node_refuses_a_revoked_certificate_once_it_has_the_new_list() {
         let directory = tempfile::tempdir().unwrap();
-        let lifetime = Duration::from_secs(86_400);
+        let lifetime = Duration::from_hours(24);
         let (authority, _) = Authority::create(directory.path(), "prod", lifetime).unwrap();
         let issue = |holder: &str| {
             let names = vec![Name::new(holder, "prod").unwrap()];

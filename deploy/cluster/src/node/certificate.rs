@@ -17,7 +17,7 @@ use crate::node::options::Run;
 const CHECK_EVERY: Duration = Duration::from_secs(10);
 
 /// How often this process warns that its certificate expires soon.
-const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
+const WARN_EVERY: Duration = Duration::from_hours(24);
 
 /// Checks how a node proves its identity. A certificate has to be for this node. A node without a certificate
 /// is refused if other machines can reach it and its cluster requires authentication. `listen` is the address

@@ -24,7 +24,7 @@ const SEND_EVERY: Duration = Duration::from_secs(1);
 const BATCH_MAX: usize = 512;
 /// How long a message is sent again. A collector restarts within this time. Later spans wait in their queue
 /// meanwhile.
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY_MAX: Duration = Duration::from_mins(1);
 /// The longest pause before a message is sent again, unless the collector asks for a longer one.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// When an engine ends, it waits for at most this long for its last spans to be sent.

@@ -79,7 +79,7 @@ fn a_body_that_finds_no_memory_is_refused_and_may_be_sent_again() {
 #[test]
 fn neither_waiting_nor_slow_clients_take_all_connections() {
     let (note_begun, begun) = mpsc::channel();
-    let limits = Limits { connections: 8, head: Duration::from_secs(3600), ..Limits::default() };
+    let limits = Limits { connections: 8, head: Duration::from_hours(1), ..Limits::default() };
     let fixture = Fixture::with_limits(limits, move |command| {
         let Command::Invoke(invoke, reply) = command else { panic!("{command:?}") };
         match invoke.function.name() {
@@ -185,7 +185,7 @@ fn a_request_that_is_still_arriving_when_the_gateway_stops_is_answered() {
     assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
     stream.write_all(b"half").unwrap();
 
-    fixture.gateway.take().unwrap().stop(Duration::from_secs(60));
+    fixture.gateway.take().unwrap().stop(Duration::from_mins(1));
     let answer = Answer::read(&mut stream);
     assert_eq!((answer.status, answer.code().as_str()), (503, "unavailable"));
 }
@@ -217,7 +217,7 @@ fn a_gateway_that_stops_closes_idle_connections() {
     stream.read_exact(&mut status_line).unwrap();
     assert_eq!(&status_line, b"HTTP/1.1 200");
 
-    fixture.gateway.take().unwrap().stop(Duration::from_secs(60));
+    fixture.gateway.take().unwrap().stop(Duration::from_mins(1));
     stream.read_to_end(&mut Vec::new()).unwrap();
 }
 

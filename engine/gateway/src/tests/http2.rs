@@ -395,7 +395,7 @@ async fn a_gateway_that_stops_answers_a_request_that_is_still_arriving_and_ends_
     assert_eq!(client.status_of("/healthz", &[]).await, 200);
 
     let gateway = fixture.gateway.take().unwrap();
-    let stop = tokio::task::spawn_blocking(|| gateway.stop(Duration::from_secs(3600)));
+    let stop = tokio::task::spawn_blocking(|| gateway.stop(Duration::from_hours(1)));
     assert_eq!(half.whole().await.unwrap().code(), "unavailable");
     idle.connection.await.unwrap().unwrap();
     stop.await.unwrap();

@@ -16,7 +16,7 @@ use super::{CONNECTIONS_MAX, NO_UNIX_SOCKET, readable};
 /// How long the check of the isolation waits for the commit of its second connection.
 const SECOND_WITHIN: Duration = Duration::from_secs(3);
 /// The pause after a check that has got no such commit.
-const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const CHECK_AGAIN_AFTER: Duration = Duration::from_mins(1);
 
 const WRONG_ISOLATION: &str = "the server does not give the isolation `read committed`: an open \
     transaction has missed the commit of another one. Deleted values could come back";

@@ -17,7 +17,7 @@ use super::providers::{Provider, tries};
 use super::suspended::app_with;
 use super::{Gate, TestEngine, keyed};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn filter(state: State, function: &str) -> Box<Filter> {
     let (states, function) = (vec![state], Some(keyed(function, "", b"").function));

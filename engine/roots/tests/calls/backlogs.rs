@@ -27,7 +27,7 @@ fn the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine() {
             gate.pass();
             Ok(Vec::new())
         });
-        function.waits().concurrency(1).timeout(std::time::Duration::from_secs(600))
+        function.waits().concurrency(1).timeout(std::time::Duration::from_mins(10))
     };
     let app = app_with(waiter("f", gate.clone())).function_with(waiter("idle", Gate::new_open()));
     let mut engine = TestEngine::new(app);

@@ -62,7 +62,7 @@ fn the_writes_of_a_function_that_takes_long_or_fails_are_seen() {
         ctx.write("t", "a", "first")?;
         passed.pass();
         ctx.write("t", "b", "second")?;
-        Err(Error::retry_after(std::time::Duration::from_secs(3600), "later"))
+        Err(Error::retry_after(std::time::Duration::from_hours(1), "later"))
     }));
 
     let _answer = engine.invoke(keyed("f", "1", b""));

@@ -97,7 +97,7 @@ fn shop(pay: Pay, kind: Kind, release: u8) -> App {
         ctx.undo("give_back", "");
         pay(ctx, release > 1)?;
         ctx.undo("mark", "refunded");
-        ctx.sleep(Duration::from_secs(3600)).map(|()| Vec::new())
+        ctx.sleep(Duration::from_hours(1)).map(|()| Vec::new())
     };
     let give_back = move |_: &mut Ctx, _: &[u8]| {
         if release > 2 { Ok(Vec::new()) } else { Err(Error::retry(format!("bug {release}"))) }

@@ -90,7 +90,7 @@ impl SlowCall {
                 add_one(old)
             })
         });
-        let slow = slow.timeout(Duration::from_secs(600)).max_attempts(1);
+        let slow = slow.timeout(Duration::from_mins(10)).max_attempts(1);
         let mut engine = TestEngine::new(counters().function_with(slow).function_with(other));
         let request = unkeyed("slow", b"");
         let (id, answer) = (request.id, engine.invoke(request));
@@ -307,7 +307,7 @@ fn a_call_that_cannot_pass_the_line_before_its_deadline_is_refused_at_once() {
             add_one(old)
         })
     });
-    let (mut engine, slow) = SlowCall::start(next.timeout(Duration::from_secs(600)));
+    let (mut engine, slow) = SlowCall::start(next.timeout(Duration::from_mins(10)));
     let _line = queue_up(&mut engine, "next", 15);
     slow.second_run.open();
     for gate in &gates[2..8] {

@@ -73,7 +73,7 @@ fn engine_with(function: Function) -> TestEngine {
         .function("fill", |ctx, input| {
             ctx.write("t", "book", vec![input[0]; LEN]).map(|()| Vec::new())
         })
-        .function_with(function.timeout(Duration::from_secs(600)));
+        .function_with(function.timeout(Duration::from_mins(10)));
     let mut engine = TestEngine::new(app);
     engine.world.log.borrow_mut().has_timestamps = true;
     engine.result("fill", "first", &[0]);

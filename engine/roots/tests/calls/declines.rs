@@ -101,7 +101,7 @@ fn the_calls_of_an_outdated_program_wait_and_go_on_once_it_is_deployed_again() {
             at_effect.pass();
             Vec::new()
         })?;
-        ctx.sleep(std::time::Duration::from_secs(60)).map(|()| b"done".to_vec())
+        ctx.sleep(std::time::Duration::from_mins(1)).map(|()| b"done".to_vec())
     });
     let app = App::new().function("mark", |_, _| Ok(Vec::new()));
     let mut engine = TestEngine::new(app.function_with(function.waits().max_attempts(1)));

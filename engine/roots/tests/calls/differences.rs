@@ -113,7 +113,7 @@ fn app(body: Body, cause: Cause, gate: &Gate) -> App {
         Ok(Vec::new())
     });
     let send = |name| Function::new(name, |ctx, _| ctx.side_effect(Vec::new).map(|_| Vec::new()));
-    app_with(function.waits().batched().timeout(Duration::from_secs(600)))
+    app_with(function.waits().batched().timeout(Duration::from_mins(10)))
         .table(Table::new("x").transactional())
         .function_with(send("send"))
         .function_with(send("child").waits())

@@ -201,8 +201,7 @@ fn a_callee_that_computes_is_not_ended_while_the_log_has_room() {
         Ok(Vec::new())
     });
     let app = app_with(calling_pay(Limits::new()));
-    let mut engine =
-        TestEngine::new(app.function_with(computing.timeout(Duration::from_secs(600))));
+    let mut engine = TestEngine::new(app.function_with(computing.timeout(Duration::from_mins(10))));
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 

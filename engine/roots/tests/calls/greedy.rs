@@ -94,7 +94,7 @@ fn a_function_that_begins_more_calls_than_the_queue_holds_gets_all_results() {
     let callee = Function::new("g", |_, _| Ok(vec![]));
     // The test's clock goes on while the system starts threads for the workers.
     let [caller, callee] =
-        [caller, callee].map(|function| function.timeout(Duration::from_secs(600)));
+        [caller, callee].map(|function| function.timeout(Duration::from_mins(10)));
     let app = App::new().function_with(callee).function_with(caller);
     let pool = PoolConfig { queue_max: 32, ..PoolConfig::for_cores(2) };
     let mut engine = TestEngine::new(Setup { pool, ..app.into() });
@@ -111,7 +111,7 @@ fn a_timeout_while_a_callee_waits_for_a_worker_does_not_use_up_the_callers_attem
         }
         Ok(vec![])
     });
-    let slow = slow.concurrency(1).timeout(Duration::from_secs(600));
+    let slow = slow.concurrency(1).timeout(Duration::from_mins(10));
     let caller = Function::new("f", |ctx, _| Ok(ctx.call("g", b"short")?.to_vec()));
     let caller = caller.timeout(Duration::from_secs(3)).max_attempts(1);
     let mut engine = TestEngine::new(App::new().function_with(slow).function_with(caller));

@@ -15,7 +15,7 @@ use super::providers::{Provider, calling_pay, tries};
 use super::suspended::app_with;
 
 /// The timeout of functions. Virtual time passes while they compute.
-pub(super) const LONG: Duration = Duration::from_secs(600);
+pub(super) const LONG: Duration = Duration::from_mins(10);
 
 /// How a function that is called is declared.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

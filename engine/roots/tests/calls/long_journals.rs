@@ -35,7 +35,7 @@ fn app(sent: &Arc<AtomicU32>) -> App {
         ctx.promise("promises", "p", None)?;
         Ok(sum.to_string().into())
     });
-    app_with(function.waits().timeout(Duration::from_secs(600)))
+    app_with(function.waits().timeout(Duration::from_mins(10)))
 }
 
 /// An engine whose root sleeps for the first time.

@@ -10,7 +10,7 @@ use halfmoon_roots::command::Invoked;
 use super::{Gate, TestEngine, assert_cancelled, keyed, returned};
 
 /// A time limit that no test reaches.
-const LONG: Duration = Duration::from_secs(600);
+const LONG: Duration = Duration::from_mins(10);
 /// A time limit that is reached soon, but is enough for an attempt that nothing holds up.
 const SHORT: Duration = Duration::from_secs(12);
 

@@ -16,8 +16,8 @@ use super::suspended::app_with;
 use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 /// A time limit that no test reaches.
-const LONG: Duration = Duration::from_secs(600);
-const HOUR: Duration = Duration::from_secs(3600);
+const LONG: Duration = Duration::from_mins(10);
+const HOUR: Duration = Duration::from_hours(1);
 const SECOND: Duration = Duration::from_secs(1);
 /// The length of a long input or result.
 const BYTES: usize = 100_000;

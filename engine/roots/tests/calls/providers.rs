@@ -182,7 +182,7 @@ fn the_tries_of_a_callee_count_on_after_the_log_is_trimmed() {
 
 #[test]
 fn no_try_begins_after_the_time_for_retries_however_long_a_pause_the_provider_wants() {
-    let provider = Provider::away_for(Duration::from_secs(3600));
+    let provider = Provider::away_for(Duration::from_hours(1));
     let limits = Limits::new().retry_for(Duration::from_secs(2));
     let mut engine = TestEngine::new(app_with(provider.function_with("f", limits)));
     let id = engine.start();
@@ -193,7 +193,7 @@ fn no_try_begins_after_the_time_for_retries_however_long_a_pause_the_provider_wa
 fn a_try_has_its_own_time_limit_in_place_of_the_functions() {
     let provider = Provider::slow();
     let limits = tries(1).timeout(Duration::from_secs(3));
-    let function = provider.function_with("f", limits).timeout(Duration::from_secs(600));
+    let function = provider.function_with("f", limits).timeout(Duration::from_mins(10));
     let mut engine = TestEngine::new(app_with(function));
     let id = engine.start();
     assert_eq!(engine.end_of(id), given_up("a side effect of f did not end within 3000 ms"));
@@ -262,7 +262,7 @@ fn no_try_begins_while_a_worker_that_others_need_still_runs_the_last_one() {
 #[test]
 fn a_caller_outlasts_its_time_limit_while_the_side_effect_of_its_callee_may_run() {
     let provider = Provider::slow();
-    let limits = Limits::new().timeout(Duration::from_secs(3600));
+    let limits = Limits::new().timeout(Duration::from_hours(1));
     let app = app_with(calling_pay(limits)).function_with(provider.function("pay"));
     let mut engine = TestEngine::new(app);
     let id = engine.start();

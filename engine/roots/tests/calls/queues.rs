@@ -19,7 +19,7 @@ use super::suspended::{HEIR, app_with};
 use super::{Gate, TestEngine, keyed, returned};
 
 const KEYED: Queue = Queue::new("q").by("/0");
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// The inputs of the attempts that have begun, in their order.
 #[derive(Clone, Default)]
@@ -198,7 +198,7 @@ fn a_release_with_a_higher_limit_lets_more_calls_run() {
 
 #[test]
 fn a_rate_counts_retries_and_holds_no_root_meanwhile() {
-    let (provider, minute) = (Provider::refusing(2), Duration::from_secs(60));
+    let (provider, minute) = (Provider::refusing(2), Duration::from_mins(1));
     let function = provider.function("f").queue(KEYED.at_once(8).rate(1, minute));
     let mut engine = TestEngine::new(app_with(function));
     let id = engine.enter("a", 1);
@@ -218,7 +218,7 @@ fn a_rate_counts_retries_and_holds_no_root_meanwhile() {
 
 #[test]
 fn an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it() {
-    let minute = Duration::from_secs(60);
+    let minute = Duration::from_mins(1);
     for (limits, is_cancelled) in
         [(tries(1), false), (tries(9), true), (Limits::new().retry_for(minute), false)]
     {

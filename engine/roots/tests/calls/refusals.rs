@@ -383,7 +383,7 @@ const LIMITS: &[Program] = &[
 const FAILURES: &[Program] = &[
     ("once", ONCE, fail_twice, "parked: try 1 fails"),
     ("ten_times", |it| it.max_attempts(10), |ctx| fail_until(ctx, 5), PASSES),
-    ("for_long", |it| it.retry_for(Duration::from_secs(3600)), |ctx| fail_until(ctx, 5), PASSES),
+    ("for_long", |it| it.retry_for(Duration::from_hours(1)), |ctx| fail_until(ctx, 5), PASSES),
     ("briefly", |it| it.retry_for(Duration::from_millis(1)), fail_twice, "parked: try 2 fails"),
     ("once_above", ONCE, |ctx| call(ctx, "fails_at_first"), "parked: try 1 fails"),
     ("once_below", PLAIN, |ctx| call(ctx, "once"), "parked: try 1 fails"),
@@ -718,7 +718,7 @@ fn app() -> App {
             end if input == AS_ERROR && end != PASSES.as_bytes() => Err(Error::app_bytes(end)),
             end => Ok(end),
         });
-        app.function_with(declare(function.timeout(Duration::from_secs(600))))
+        app.function_with(declare(function.timeout(Duration::from_mins(10))))
     })
 }
 

@@ -14,7 +14,7 @@ use super::{Gate, TestEngine};
 
 /// The number of steps. The engine has 1 MiB of the log in memory, so fewer than half of them.
 const STEPS: u8 = 80;
-const TIME_LIMIT: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_mins(1);
 
 /// Makes the steps, and fails once. The second attempt waits at the gate before it replays them.
 fn long_function(gate: &Gate, sent: &Gate) -> impl Fn(&mut Ctx, &[u8]) -> Result<Vec<u8>> + use<> {

@@ -14,7 +14,7 @@ use super::TestEngine;
 use super::providers::{Provider, tries};
 use super::suspended::app_with;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// A saga that pays by its callee `pay`, and calls `refund` if it fails.
 fn saga(pay: Function, refund: Function) -> App {

@@ -61,7 +61,7 @@ fn a_release_of_which_only_one_worker_lives_is_refused() {
         at_gate.pass();
         Ok(vec![])
     });
-    let waits = waits.isolated().timeout(Duration::from_secs(600));
+    let waits = waits.isolated().timeout(Duration::from_mins(10));
     let mut engine = TestEngine::new(App::new().function_with(waits));
     let _calls = ["a", "b"].map(|key| engine.invoke(keyed("f", key, b"")));
     engine.until_at_gate(&gate, 2);

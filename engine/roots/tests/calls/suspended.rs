@@ -152,7 +152,7 @@ fn a_cancelled_sleeper_undoes_its_work_unless_it_is_forced() {
 
 #[test]
 fn a_sleep_ends_by_the_clock_of_the_sequencer() {
-    let day = Duration::from_secs(24 * 3600);
+    let day = Duration::from_hours(24);
     let function = Function::new("f", move |ctx, _| ctx.sleep(day).map(|()| Vec::new()));
     let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();

@@ -35,7 +35,7 @@ fn debit(ctx: &mut Ctx) -> Result<()> {
 fn app(body: Body, provider: &Provider, refunds: &Gate) -> App {
     let (of_root, of_callee, refunds) = (provider.clone(), provider.clone(), refunds.clone());
     let root = Function::new("f", move |ctx, _| body(ctx, &of_root));
-    app_with(root.max_attempts(1).timeout(Duration::from_secs(600)))
+    app_with(root.max_attempts(1).timeout(Duration::from_mins(10)))
         .function_with(provider.function("charge"))
         .function("pay", move |ctx, _| debit(ctx).and_then(|()| of_callee.charge(ctx)))
         .function("refund", move |ctx, _| {

@@ -11,7 +11,7 @@ use crate::binaries::{Binaries, Program};
 
 /// Waits for a thread that flushes or removes a bundle.
 fn until(is_done: impl Fn() -> bool) {
-    let end = std::time::Instant::now() + Duration::from_secs(120);
+    let end = std::time::Instant::now() + Duration::from_mins(2);
     while !is_done() {
         assert!(std::time::Instant::now() < end);
         std::thread::sleep(Duration::from_millis(1));

@@ -9,7 +9,7 @@ use super::Pool;
 /// The kills within this time have one cause. A curb is eased at most this often.
 const SETTLES_IN: Duration = Duration::from_secs(10);
 /// This long after the last kill, a curb ends as soon as it holds nothing back.
-const CURBED_FOR: Duration = Duration::from_secs(60);
+const CURBED_FOR: Duration = Duration::from_mins(1);
 
 /// How many invocations of a function may run at once.
 #[derive(Clone, Copy, Debug)]

@@ -265,7 +265,7 @@ fn a_descendant_without_group_and_mark_is_found_and_ends_with_its_worker() {
     let fixture = Fixture::new();
     let descendant = fixture.spawn_parent("setsid env -i");
     fixture.started();
-    fixture.spawner.look_for_descendants(WorkerId(1), Duration::from_secs(600), Duration::ZERO);
+    fixture.spawner.look_for_descendants(WorkerId(1), Duration::from_mins(10), Duration::ZERO);
     assert!(matches!(fixture.next_event(), Event::HasDescendant(WorkerId(1))));
 
     fixture.let_parent_end();

@@ -15,7 +15,7 @@ use super::Workers;
 use crate::pool::WorkerId;
 
 /// How long the status names a kill.
-const NAMED_FOR: Duration = Duration::from_secs(60);
+const NAMED_FOR: Duration = Duration::from_mins(1);
 /// Hosts of one size differ a little. So another one is larger only by more than one part in so many.
 const SAME_SIZE_PART: u32 = 8;
 

@@ -38,7 +38,7 @@ fn a_deterministic_call_passes_and_has_its_effects_once() {
             ctx.write("t", key, receipt)?;
         }
         ctx.spawn("add", "spawned")?;
-        ctx.sleep(Duration::from_secs(60))?;
+        ctx.sleep(Duration::from_mins(1))?;
         ctx.transaction(|txn| txn.call("add_within", "joined").map(drop))?;
         let (now, id) = (ctx.now_ns()?, ctx.uuid()?);
         ctx.write("t", "drawn", format!("{now} {id}"))?;

@@ -561,7 +561,7 @@ fn the_manifest_names_everything_and_is_json() {
                 .read_only()
                 .timeout(std::time::Duration::from_secs(2))
                 .max_attempts(3)
-                .retry_for(std::time::Duration::from_secs(60))
+                .retry_for(std::time::Duration::from_mins(1))
                 .concurrency(5)
                 .isolated(),
         );
@@ -607,7 +607,7 @@ fn a_program_over_a_limit_or_with_a_wrong_protocol_is_refused() {
     let echo = |_: &mut Ctx, input: &[u8]| Ok(input.to_vec());
     let app = App::new().function("a", echo);
 
-    let ten_minutes = std::time::Duration::from_secs(600);
+    let ten_minutes = std::time::Duration::from_mins(10);
     let slow = |time| app.clone().function_with(halfmoon::Function::new("b", echo).timeout(time));
     slow(ten_minutes).check().unwrap();
     slow(ten_minutes * 2).check().unwrap_err();

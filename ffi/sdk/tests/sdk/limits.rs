@@ -31,7 +31,7 @@ fn a_step_has_all_its_tries_and_its_undo_call_is_made_wherever_it_crashes() {
 #[test]
 fn the_time_for_retries_passes_on_the_virtual_clock() {
     let function = Function::new("f", |ctx, _| {
-        let (began, limits) = (ctx.now()?, Limits::new().retry_for(Duration::from_secs(600)));
+        let (began, limits) = (ctx.now()?, Limits::new().retry_for(Duration::from_mins(10)));
         let charged = ctx.limit_next(limits).try_side_effect(|| Err(Error::retry("503")));
         let Err(Error::InDoubt(_)) = charged else { return charged.map(|_| Vec::new()) };
         Ok(ctx.now()?.duration_since(began).map_err(Error::app)?.as_secs().to_string().into())

@@ -12,7 +12,7 @@ use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
 use halfmoon::webhook::{Response, Webhook};
 use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Limits, Queue, Refusal, Result, Table};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// More than a rate adds to its period.
 const MOMENT: Duration = Duration::from_secs(1);
 const KEYED: Queue = Queue::new("q").by("/0");

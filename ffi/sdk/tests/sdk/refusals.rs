@@ -11,7 +11,7 @@ use halfmoon_channel::testing::ThreadLaunch;
 use halfmoon_wire::Refused;
 use halfmoon_wire::payload::DELETION;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// An app with this body as the function `f`, which may wait.
 fn app_with(body: impl Fn(&mut Ctx) -> Result<()> + Send + Sync + 'static) -> App {

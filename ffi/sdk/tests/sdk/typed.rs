@@ -15,7 +15,7 @@ const PAID: JsonTable<bool> = JsonTable::new("paid");
 const ADD: JsonFunction<(String, i64), i64> = JsonFunction::new("add");
 const ORDER: JsonFunction<String, Vec<i64>> = JsonFunction::new("order");
 const TEST: JsonFunction<(), String> = JsonFunction::new("test");
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 fn add(ctx: &mut Ctx, (item, count): (String, i64)) -> Result<i64> {
     ctx.transaction(|txn| STOCK.change(txn, &item, |old| old.unwrap_or(0) + count))

@@ -5,7 +5,7 @@ use std::time::Duration;
 use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
 use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, Table, Until};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 fn returned(bytes: &[u8]) -> Ended {
     Ended::Returned(bytes.to_vec())

@@ -202,7 +202,7 @@ fn a_write_has_a_checksum_unless_the_store_refuses_it() {
 #[test]
 fn a_private_authority_is_trusted_if_it_is_named() {
     let directory = tempfile::tempdir().unwrap();
-    let lifetime = Duration::from_secs(86_400);
+    let lifetime = Duration::from_hours(24);
     let (authority, _) = Authority::create(directory.path(), "prod", lifetime).unwrap();
     let names = vec![Name::new("store", "prod").unwrap()];
     let wanted = CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], lifetime };

@@ -169,7 +169,7 @@ fn if_one_member_of_etcd_is_gone_another_one_answers() {
     let revision = store.compare_and_set("a", Expected::Absent, b"one").unwrap();
     assert_eq!(store.get("a").unwrap().unwrap().revision, revision);
 
-    let down = store.members_down(std::time::Duration::from_secs(60));
+    let down = store.members_down(std::time::Duration::from_mins(1));
     assert!(down.len() == 1 && address.contains(&format!("//{},", down[0])), "{down:?}");
 }
 

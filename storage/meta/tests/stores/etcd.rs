@@ -13,7 +13,7 @@ use halfmoon_meta::{Access, EtcdStore, MetaStore};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 /// How long etcd may take to come up.
-const UP_WITHIN: Duration = Duration::from_secs(60);
+const UP_WITHIN: Duration = Duration::from_mins(1);
 
 /// An etcd with one member, which only one test uses.
 pub struct Etcd {

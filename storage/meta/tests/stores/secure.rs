@@ -13,7 +13,7 @@ use crate::etcd::Etcd;
 
 /// Creates a certificate authority in a directory, and a certificate that it has signed.
 fn create_certificate(directory: &Path) {
-    let lifetime = Duration::from_secs(86_400);
+    let lifetime = Duration::from_hours(24);
     let (authority, _) = Authority::create(directory, "prod", lifetime).unwrap();
     let names = vec![Name::new("etcd-1", "prod").unwrap()];
     let wanted = CertificateRequest { names, hosts: vec!["127.0.0.1".to_owned()], lifetime };

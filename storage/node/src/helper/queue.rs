@@ -99,7 +99,7 @@ mod tests {
         assert!(queue.may_pause(LogKind::Log, FILLED));
         std::thread::scope(|scope| {
             scope.spawn(event);
-            queue.pause(LogKind::Log, FILLED, Duration::from_secs(60));
+            queue.pause(LogKind::Log, FILLED, Duration::from_mins(1));
         });
         assert!(!queue.may_pause(LogKind::Log, FILLED));
     }

@@ -576,7 +576,7 @@ fn a_long_log_is_folded_in_several_parts_and_each_is_made_durable() {
 #[test]
 fn a_busy_log_is_folded_before_the_period_is_over() {
     let dir = tempfile::tempdir().unwrap();
-    let fold_every = Duration::from_secs(24 * 3600);
+    let fold_every = Duration::from_hours(24);
     let config = RoleConfig { fold_every, ..config(dir.path(), 1) };
     let mut node = Node::try_open(config, dir.path()).unwrap();
     let mut sequencer = Sequencer::open(1, &mut node);

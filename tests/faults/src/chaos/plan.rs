@@ -464,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_seed_always_draws_the_same_faults_and_another_seed_draws_others() {
-        let minute = Duration::from_secs(60);
+        let minute = Duration::from_mins(1);
         assert_eq!(draw(7, minute, ALL), draw(7, minute, ALL));
         assert_ne!(draw(7, minute, ALL), draw(8, minute, ALL));
     }

@@ -22,7 +22,7 @@ pub(super) const NETNS_FOLDER: &str = "/run/netns";
 /// Where control groups are.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// How long a host may take to boot. An emulated one is slow.
-const BOOT_MAX: Duration = Duration::from_secs(300);
+const BOOT_MAX: Duration = Duration::from_mins(5);
 /// The system calls of Landlock.
 const LANDLOCK_SYSCALLS: &str = "landlock_create_ruleset landlock_add_rule landlock_restrict_self";
 /// The pause between two attempts to reach a host.

@@ -27,7 +27,7 @@ const LONG_DEMO: &str = "--slices 2 --seconds 60 --rate 20";
 const DEMO_BEGINS: &str = "deployed and populated";
 /// How long lanes may take to use RDMA. If an emulated host is too slow for a lane's first write, the lane
 /// tries RDMA again later.
-const LANES_MAX: Duration = Duration::from_secs(300);
+const LANES_MAX: Duration = Duration::from_mins(5);
 /// How long Prometheus may take to reach all nodes.
 const PROMETHEUS_MAX: Duration = Duration::from_secs(30);
 /// How long a call may be without an answer while the cluster is changed.

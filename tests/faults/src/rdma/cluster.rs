@@ -19,7 +19,7 @@ use crate::run::{Tally, target};
 
 /// How long the machine may take for one check. If nothing else uses the processors, the demo takes two
 /// or three minutes.
-const TIME_MAX: Duration = Duration::from_secs(600);
+const TIME_MAX: Duration = Duration::from_mins(10);
 
 /// The beginning of each script that runs `halfmoon`.
 pub(super) const PRELUDE: &str = include_str!("prelude.sh");

@@ -10,7 +10,7 @@ use super::{Image, bench, image};
 use crate::run::{Tally, has, target};
 
 /// How long the machines may take.
-const TIME_MAX: Duration = Duration::from_secs(1200);
+const TIME_MAX: Duration = Duration::from_mins(20);
 
 /// The machines' scripts for the cluster.
 const SCRIPTS: [&str; 2] = [include_str!("wire-a.sh"), include_str!("wire-b.sh")];

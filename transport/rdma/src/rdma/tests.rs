@@ -81,7 +81,7 @@ fn assert_counters(transport: &mut Rdma) {
 
 /// Calls `is_done` until it returns `true`. `what` names what is waited for.
 pub(super) fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
-    let end = Instant::now() + Duration::from_secs(60);
+    let end = Instant::now() + Duration::from_mins(1);
     while !is_done() {
         assert!(Instant::now() < end, "timed out waiting for {what}");
     }
@@ -374,7 +374,7 @@ fn a_device_whose_events_cannot_be_read_is_closed_at_once() {
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     node.transport.devices[0].break_events();
     // The next regular check is far away, so only an event can make the node check its devices.
-    node.transport.next_check = Instant::now() + Duration::from_secs(3600);
+    node.transport.next_check = Instant::now() + Duration::from_hours(1);
     peer.link(to_node).send_uncounted_control();
     wait_for("the end of the lane", || {
         node.turn();

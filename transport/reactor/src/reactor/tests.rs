@@ -17,7 +17,7 @@ use crate::{AlignedBuffer, BLOCK_BYTES};
 const BACKENDS: [Backend; 2] = [Backend::Uring, Backend::Poll];
 
 /// A timeout that no test reaches, unless a completion or a wake-up is lost.
-const LONG: Duration = Duration::from_secs(60);
+const LONG: Duration = Duration::from_mins(1);
 
 fn new_reactor(backend: Backend) -> (Reactor, UserId) {
     let options = Options { backend: Some(backend), ..Options::default() };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use halfmoon_tls::{Authority, CertificateRequest, Certificates, Name};
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// A public-key infrastructure: an authority, and a directory for each certificate that it has issued.
 pub struct Pki {

@@ -143,7 +143,7 @@ fn a_half_written_file_of_authorities_does_not_replace_a_whole_one() {
 fn revocations_count_whatever_else_is_copied() {
     let temporary = tempfile::tempdir().unwrap();
     let path = |name: &str| temporary.path().join(name);
-    let lifetime = Duration::from_secs(86_400);
+    let lifetime = Duration::from_hours(24);
     let (authority, _) = Authority::create(&path("pki"), "prod", lifetime).unwrap();
     for holder in ["storage-1", "alice", "bob"] {
         let names = vec![Name::new(holder, "prod").unwrap()];
@@ -183,7 +183,7 @@ fn revocations_count_whatever_else_is_copied() {
 fn the_list_of_an_authority_does_not_lock_out_the_certificates_of_its_successor() {
     let temporary = tempfile::tempdir().unwrap();
     let path = |name: &str| temporary.path().join(name);
-    let lifetime = Duration::from_secs(86_400);
+    let lifetime = Duration::from_hours(24);
     let [old, _new] = ["old", "new"].map(|name| {
         let (authority, _) = Authority::create(&path(name), "prod", lifetime).unwrap();
         let names = vec![Name::new("alice", "prod").unwrap()];

@@ -16,12 +16,12 @@ const PAUSE: Duration = Duration::from_millis(50);
 const DOUBLINGS_MAX: u32 = 8;
 /// How long a node with a full disk waits before it is started anyway. The file system may not show new room,
 /// for example if a quota was raised.
-const FULL_PAUSE: Duration = Duration::from_secs(60);
+const FULL_PAUSE: Duration = Duration::from_mins(1);
 /// A full disk counts as having room again once its free bytes have grown by this much.
 const ROOM_BYTES: u64 = 1 << 20;
 /// How long a node waits if its directory cannot be used. The pause is long, because each start reads all of
 /// the node's log again.
-const UNUSABLE_PAUSE: Duration = Duration::from_secs(300);
+const UNUSABLE_PAUSE: Duration = Duration::from_mins(5);
 
 /// The reason why a node does not run.
 pub(super) struct Trouble {

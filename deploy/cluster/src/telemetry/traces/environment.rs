@@ -17,7 +17,7 @@ use crate::variables::unquoted;
 /// How long the collector may take for a message, by the standard's default.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The longest time for a message. It also stands for the standard's "no limit".
-const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+const TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 /// The headers that describe the message, and so cannot be set.
 const OWN_HEADERS: [HeaderName; 4] = [

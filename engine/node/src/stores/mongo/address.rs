@@ -20,7 +20,7 @@ const POOL_MAX: u32 = 256;
 /// How long it may take to find a server. The engine makes three tries within its time.
 const SERVER_WITHIN: Duration = Duration::from_millis(2500);
 /// An older connection that was not used is closed, because a firewall may have forgotten it.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_mins(1);
 
 pub(super) fn parse(
     address: &[u8],

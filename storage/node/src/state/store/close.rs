@@ -42,7 +42,7 @@ mod tests {
             embedded.values.insert(format!("b{round}"), "value").unwrap();
             embedded.values.remove(format!("b{}", round - 1)).unwrap();
             embedded.persist(crate::Synced { entries: round, ..embedded.synced }).unwrap();
-            embedded.close(Instant::now() + Duration::from_secs(3600)).unwrap();
+            embedded.close(Instant::now() + Duration::from_hours(1)).unwrap();
 
             assert_eq!(journals::repair(dir.path()).unwrap().first, Some(journal + 1));
             let embedded = Embedded::open(dir.path()).unwrap();

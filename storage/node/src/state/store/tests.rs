@@ -26,7 +26,7 @@ impl Meeting {
     }
 
     fn wait_for_all(&self) {
-        let (arrived, longest) = (self.arrived.lock().unwrap(), Duration::from_secs(60));
+        let (arrived, longest) = (self.arrived.lock().unwrap(), Duration::from_mins(1));
         let waited =
             self.changed.wait_timeout_while(arrived, longest, |count| *count < STORE_READERS);
         assert!(!waited.unwrap().1.timed_out(), "too few threads read at the same time");
@@ -154,7 +154,7 @@ fn writes_go_on_when_the_database_has_stopped_merging() {
     }
 
     store.persist(1);
-    let event = store.events.recv_timeout(Duration::from_secs(60));
+    let event = store.events.recv_timeout(Duration::from_mins(1));
     // A writer that hangs is freed, so that the test ends.
     cells.major_compact().unwrap();
     assert!(matches!(event, Ok(KeyValueEvent::Persisted(_))), "{event:?}");

@@ -216,7 +216,7 @@ fn if_the_peer_is_busy_with_another_trial_the_next_one_comes_soon() {
     let before = load.sender.carrier();
 
     // The receiver has another trial until this test ends it.
-    let in_an_hour = Instant::now() + Duration::from_secs(3600);
+    let in_an_hour = Instant::now() + Duration::from_hours(1);
     assert!(load.receiver.transport().trials.try_join(in_an_hour));
     load.run_failing_trial();
     assert_eq!(load.sender.carrier(), before);

@@ -17,7 +17,7 @@ use super::server::{becomes_true, free_port, installed};
 /// The database of the tests.
 pub(crate) const DATABASE: &str = "shop";
 /// How long a command may fail. It may need a server that is starting again.
-const COMMAND_WITHIN: Duration = Duration::from_secs(240);
+const COMMAND_WITHIN: Duration = Duration::from_mins(4);
 
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());

@@ -23,7 +23,7 @@ const SEGMENT_BYTES: u32 = 256 << 10;
 const PIECE_BYTES: usize = 20 << 10;
 
 /// How long a test waits for the threads of a store.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
+pub(crate) const PATIENCE: Duration = Duration::from_mins(2);
 
 pub(crate) struct Rig {
     pub(crate) store: Store,

@@ -13,7 +13,7 @@ use super::*;
 use crate::{KeyValue as _, Pair, Put, PutRule, RoleConfig};
 
 fn next_event(store: &Store) -> KeyValueEvent {
-    store.events.recv_timeout(Duration::from_secs(60)).unwrap()
+    store.events.recv_timeout(Duration::from_mins(1)).unwrap()
 }
 
 /// Gives 900 keys values of this byte. Returns the contents.

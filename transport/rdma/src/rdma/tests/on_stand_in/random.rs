@@ -27,7 +27,7 @@ const PLANTED_SEEDS_MAX: u64 = 100;
 const STEPS: usize = 300;
 
 /// A time that no test reaches.
-const NEVER: Duration = Duration::from_secs(24 * 3600);
+const NEVER: Duration = Duration::from_hours(24);
 
 /// Lanes settle in far fewer turns than these, unless they wait for each other.
 const SETTLE_TURNS_MAX: usize = 5000;
