@@ -1,5 +1,6 @@
 //! The objects of tables, as people read, write, export, import and drop them.
 
+use std::assert_matches;
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -160,7 +161,7 @@ fn a_write_wakes_a_call_and_a_dropped_table_stays_only_while_a_program_declares_
 
     // The cluster's own tables cannot be reached.
     for table in ["halfmoon.secrets", "halfmoon.waits", "default.", "halfmoon%2Fsecrets"] {
-        assert!(matches!(block_on(write(&dev, table, Vec::new())), 400 | 404), "{table}");
+        assert_matches!(block_on(write(&dev, table, Vec::new())), 400 | 404, "{table}");
     }
 
     assert!(refusal(&dev, &["table", "drop", "notes"]).contains("add --yes"));

@@ -1,5 +1,6 @@
 //! The client for Rust programs against a cluster.
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 
 use halfmoon_api::functions::DeployQuery;
@@ -98,7 +99,7 @@ async fn park_and_cancel(client: &Client) {
     let listed = send(client, Request::invocations(&query)).await.unwrap().invocations;
     assert_eq!((listed.len(), &listed[0].id, &listed[0].state), (1, &id, &State::Parked));
     let shown = send_twice(client, Request::invocation(&id)).await.progress;
-    assert!(matches!(shown, Progress::Parked { attempts: 2, .. }), "{shown:?}");
+    assert_matches!(shown, Progress::Parked { attempts: 2, .. });
 
     let cancelled = loop {
         let invocation = send(client, Request::cancel(&id)).await.unwrap();
@@ -112,7 +113,7 @@ async fn park_and_cancel(client: &Client) {
     assert_eq!(refusal.code(), Some(&ErrorCode::HadEffects), "{refusal}");
     assert!(refusal.to_string().contains("repeats: transaction writes "), "{refusal}");
     let shown = send(client, Request::invocation(&id)).await.unwrap().progress;
-    assert!(matches!(shown, Progress::Finished { .. }), "{shown:?}");
+    assert_matches!(shown, Progress::Finished { .. });
     send(client, Request::retry_with_effects(&id)).await.unwrap();
     // The same request again finds the new call.
     send(client, Request::retry(&id)).await.unwrap();

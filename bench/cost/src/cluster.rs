@@ -254,6 +254,8 @@ fn sequencer_options() -> halfmoon_sequencer::Options {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_client::{LentMemory, NewValue, Value};
     use halfmoon_transport::HeapMemory;
     use halfmoon_wire::ValueId;
@@ -296,7 +298,7 @@ mod tests {
         assert!(reads.iter().all(|read| read.take().is_none()));
         drop(held);
         for read in reads {
-            assert!(matches!(cluster.finish(&read).unwrap(), Ok(Some(Value::Landed { len: LEN }))));
+            assert_matches!(cluster.finish(&read).unwrap(), Ok(Some(Value::Landed { len: LEN })));
         }
     }
 }

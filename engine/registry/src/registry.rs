@@ -688,6 +688,8 @@ impl From<Order> for protocol::Order {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_wire::registry::Deployment;
 
     use super::*;
@@ -776,12 +778,12 @@ mod tests {
         registry.apply(SeqNum(1), &deploy("ns", "v1", Protocol::Auto, first)).unwrap();
 
         let second = deploy("ns", "v2", Protocol::Auto, other);
-        assert!(matches!(registry.apply(SeqNum(2), &second), Err(DeployError::Table { .. })));
+        assert_matches!(registry.apply(SeqNum(2), &second), Err(DeployError::Table { .. }));
         let third = deploy("ns", "v2", Protocol::Boki, first);
-        assert!(matches!(
+        assert_matches!(
             registry.apply(SeqNum(3), &third),
             Err(DeployError::NamespaceProtocol { .. })
-        ));
+        );
 
         let protocol_of = |table: &str| registry.table("ns", table, SeqNum(9)).unwrap().effective();
         assert_eq!(protocol_of("t"), protocol::Protocol::HalfmoonWrite);

@@ -328,6 +328,8 @@ pub(crate) fn start_executable(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -337,7 +339,7 @@ mod tests {
         let binaries = Binaries::open(directory.path()).unwrap();
         let version = Version::of(b"code");
         assert!(binaries.find(version).is_none());
-        assert!(matches!(binaries.store(version, b"other"), Err(StoreError::WrongHash { .. })));
+        assert_matches!(binaries.store(version, b"other"), Err(StoreError::WrongHash { .. }));
         assert!(binaries.find(version).is_none());
 
         binaries.store(version, b"code").unwrap();

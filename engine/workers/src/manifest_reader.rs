@@ -232,6 +232,7 @@ fn read_end_on_thread(pipe: OwnedFd) -> io::Result<JoinHandle<Vec<u8>>> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::PathBuf;
 
     use super::*;
@@ -293,6 +294,6 @@ mod tests {
     #[test]
     fn a_binary_that_does_not_exist_does_not_start() {
         let outcome = reader().read_manifest(Path::new("/nonexistent"), Variables::new());
-        assert!(matches!(outcome, Err(ReadManifestError::Start(_))));
+        assert_matches!(outcome, Err(ReadManifestError::Start(_)));
     }
 }

@@ -6,6 +6,7 @@
 #[expect(dead_code, reason = "the file is shared with other tests")]
 mod built;
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -107,7 +108,7 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     engine.advance(Duration::from_hours(36)).unwrap();
     let cancelled = engine.start("order", b"").unwrap();
     engine.cancel(cancelled).unwrap();
-    assert!(matches!(engine.result(cancelled), Some(Ended::Failed(_))));
+    assert_matches!(engine.result(cancelled), Some(Ended::Failed(_)));
     assert_eq!(engine.result(waiting), Some(&returned("undone")));
     assert_eq!(engine.invoke("pay", b"paid").unwrap(), returned("too late"));
 }

@@ -106,6 +106,8 @@ pub fn cancelled(may_be_sent: bool) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -128,8 +130,9 @@ mod tests {
         let cause = format!("{}: refused", "é".repeat(TEXT_MAX_BYTES));
         let error = given_up(Some("ü".repeat(500).as_bytes()), Some(&cause));
         assert!(error.len() <= TEXT_MAX_BYTES);
-        assert!(
-            matches!(ErrorKind::split_text(&error), (it, ErrorKind::InDoubt) if it.ends_with("refused"))
+        assert_matches!(
+            ErrorKind::split_text(&error),
+            (it, ErrorKind::InDoubt) if it.ends_with("refused")
         );
     }
 }

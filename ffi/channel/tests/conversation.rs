@@ -1,6 +1,7 @@
 //! Tests of both sides of a channel together: on one thread, on two threads, and in two processes.
 #![expect(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
+use std::assert_matches;
 use std::io::Write;
 use std::os::fd::{AsFd, OwnedFd};
 use std::process::{Command, Stdio};
@@ -31,7 +32,7 @@ fn pair() -> (EngineSide, WorkerSide, Inbox) {
     let worker = worker_of(&engine);
     let mut inbox = Inbox::default();
     let hello = engine.poll_request(&mut inbox).unwrap().unwrap();
-    assert!(matches!(hello, Request::Hello { sdk: "test 1", .. }));
+    assert_matches!(hello, Request::Hello { sdk: "test 1", .. });
     (engine, worker, inbox)
 }
 
@@ -176,12 +177,12 @@ fn the_buffer_of_a_write_comes_back_with_its_release_and_not_with_the_answer() {
     engine.poll_request(&mut inbox).unwrap().unwrap();
     worker.draft(1).unwrap_err();
     engine.release(lent[0]).unwrap();
-    assert!(matches!(worker.receive_soon().unwrap(), Some(Incoming::Released)));
+    assert_matches!(worker.receive_soon().unwrap(), Some(Incoming::Released));
 
     let draft = worker.draft(VALUE_MAX_BYTES).unwrap();
     assert_eq!(draft.buffer().offset, lent[0].offset);
     engine.release(lent[1]).unwrap();
-    assert!(matches!(worker.receive().unwrap(), Incoming::Released));
+    assert_matches!(worker.receive().unwrap(), Incoming::Released);
     assert!(!worker.has_lent());
 }
 
@@ -215,7 +216,7 @@ fn the_ring_has_room_for_all_releases_after_as_many_replies_as_possible() {
 
     lent.iter().for_each(|buffer| engine.release(*buffer).unwrap());
     (0..OUTSTANDING_MAX).for_each(|_| assert_eq!(value(&mut worker).len(), INLINE_MAX_BYTES));
-    lent.iter().for_each(|_| assert!(matches!(worker.receive().unwrap(), Incoming::Released)));
+    lent.iter().for_each(|_| assert_matches!(worker.receive().unwrap(), Incoming::Released));
 }
 
 #[test]
@@ -289,7 +290,7 @@ fn a_worker_that_asks_outside_an_invocation_breaks_the_rules() {
     let (mut engine, mut worker, mut inbox) = pair();
     ask(&mut worker, b"key");
     let error = engine.poll_request(&mut inbox).unwrap_err();
-    assert!(matches!(error, ChannelError::Rules(_)));
+    assert_matches!(error, ChannelError::Rules(_));
 }
 
 #[test]
@@ -299,7 +300,7 @@ fn a_function_may_not_finish_while_it_waits_for_an_answer() {
     worker.finish(&Finish::Unwound).unwrap();
     engine.poll_request(&mut inbox).unwrap().unwrap();
     let error = engine.poll_request(&mut inbox).unwrap_err();
-    assert!(matches!(error, ChannelError::Rules(_)));
+    assert_matches!(error, ChannelError::Rules(_));
 }
 
 #[test]
@@ -314,7 +315,7 @@ fn a_worker_that_names_a_buffer_of_the_engine_breaks_the_rules() {
     let buffer = engine.alloc(100).unwrap();
     worker.ask(&Operation::SideEffectDone { result: Data::Shared(buffer) }).unwrap();
     let error = engine.poll_request(&mut inbox).unwrap_err();
-    assert!(matches!(error, ChannelError::Buffer(_)));
+    assert_matches!(error, ChannelError::Buffer(_));
 }
 
 #[test]

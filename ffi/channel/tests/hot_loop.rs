@@ -2,6 +2,7 @@
 //! the network has written it.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use allocation_counter::measure;
@@ -47,7 +48,7 @@ fn the_engine_neither_copies_nor_allocates_in_a_loop_of_large_reads() {
     engine.poll_request(&mut inbox).unwrap().unwrap();
     let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
     engine.invoke(&invoke).unwrap();
-    assert!(matches!(worker.receive().unwrap(), Incoming::Invoke(_)));
+    assert_matches!(worker.receive().unwrap(), Incoming::Invoke(_));
 
     // The worker holds each value until it has the next one.
     let mut held = None;

@@ -3,6 +3,7 @@
 //! of the memory.
 #![expect(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
+use std::assert_matches;
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -255,14 +256,14 @@ impl Forger {
 fn an_entry_over_the_limit_is_refused() {
     let mut forger = Forger::new();
     forger.push(&[4; 5000], 5000, 1 + 625);
-    assert!(matches!(forger.poll(), Err(ChannelError::Ring(_))));
+    assert_matches!(forger.poll(), Err(ChannelError::Ring(_)));
 }
 
 #[test]
 fn an_entry_that_ends_after_the_rings_position_is_refused() {
     let mut forger = Forger::new();
     forger.push(&[4; 100], 100, 2);
-    assert!(matches!(forger.poll(), Err(ChannelError::Ring(_))));
+    assert_matches!(forger.poll(), Err(ChannelError::Ring(_)));
 }
 
 #[test]
@@ -270,7 +271,7 @@ fn an_impossible_position_of_the_ring_is_refused() {
     for position in [0, 256 * 1024 / 8 + 100, u64::MAX] {
         let mut forger = Forger::new();
         forger.test.write(TO_ENGINE_HEAD, &u64::to_le_bytes(position));
-        assert!(matches!(forger.poll(), Err(ChannelError::Ring(_))), "{position}");
+        assert_matches!(forger.poll(), Err(ChannelError::Ring(_)), "{position}");
     }
 }
 
@@ -279,7 +280,7 @@ fn the_release_of_a_buffer_that_was_never_sent_is_refused() {
     let mut forger = Forger::new();
     let buffer = forger.test.engine.alloc(5000).unwrap();
     let refused = forger.send(&Request::Release(buffer));
-    assert!(matches!(refused, Err(ChannelError::Buffer(_))));
+    assert_matches!(refused, Err(ChannelError::Buffer(_)));
 }
 
 #[test]
@@ -295,7 +296,7 @@ fn a_second_release_of_a_buffer_is_refused() {
     assert_eq!(second.offset, first.offset, "the place is used again");
     forger.test.engine.send_reply(1, &Outcome::Value(Data::Shared(second))).unwrap();
     let refused = forger.send(&Request::Release(first));
-    assert!(matches!(refused, Err(ChannelError::Buffer(_))), "the place has another buffer by now");
+    assert_matches!(refused, Err(ChannelError::Buffer(_)), "the place has another buffer by now");
     assert_eq!(forger.test.engine.buffers_in_use(), 1);
 }
 
@@ -305,7 +306,7 @@ fn a_request_whose_id_is_not_the_next_one_is_refused() {
         let mut forger = Forger::new();
         forger.invoke(Data::Inline(b""));
         let refused = forger.send(&Request::Ask { id, operation: Operation::Now });
-        assert!(matches!(refused, Err(ChannelError::Rules(_))), "{id}");
+        assert_matches!(refused, Err(ChannelError::Rules(_)), "{id}");
     }
 }
 
@@ -314,15 +315,15 @@ fn a_worker_says_hello_first_and_once() {
     let mut forger = Forger { test: TestEngine::new(), head: 0 };
     forger.invoke(Data::Inline(b""));
     let refused = forger.send(&Request::Ask { id: 1, operation: Operation::Now });
-    assert!(matches!(refused, Err(ChannelError::Rules(_))));
+    assert_matches!(refused, Err(ChannelError::Rules(_)));
 
     let mut forger = Forger::new();
     let refused = forger.send(&Request::Hello { version: 1, sdk: "again" });
-    assert!(matches!(refused, Err(ChannelError::Rules(_))));
+    assert_matches!(refused, Err(ChannelError::Rules(_)));
 
     let mut forger = Forger { test: TestEngine::new(), head: 0 };
     let refused = forger.send(&Request::Hello { version: 77, sdk: "from the future" });
-    assert!(matches!(refused, Err(ChannelError::Version { theirs: 77 })));
+    assert_matches!(refused, Err(ChannelError::Version { theirs: 77 }));
 }
 
 /// The first byte of a piece of a case that is no message. An offset of four bytes follows, and then what the

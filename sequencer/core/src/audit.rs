@@ -273,6 +273,8 @@ impl LogAudit {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_wire::{LocalId, NewRecord, Origin, TagPlace};
 
     use super::*;
@@ -363,13 +365,13 @@ mod tests {
     #[test]
     fn flaws_in_the_order_of_records_are_reported() {
         let same_position = flaws_of(|log| log.add(|record| record.seq = SeqNum(1)));
-        assert!(matches!(same_position[..], [LogFlaw::NotContiguous { .. }]));
+        assert_matches!(same_position[..], [LogFlaw::NotContiguous { .. }]);
 
         let unopened_epoch = flaws_of(|log| log.add(|record| record.epoch = Epoch(2)));
         assert_eq!(unopened_epoch, [LogFlaw::Opening]);
 
         let earlier_epoch = flaws_of(|log| log.add(|record| record.epoch = Epoch(0)));
-        assert!(matches!(earlier_epoch[..], [LogFlaw::EpochWentBack { .. }]));
+        assert_matches!(earlier_epoch[..], [LogFlaw::EpochWentBack { .. }]);
 
         let earlier_time = flaws_of(|log| log.add(|record| record.time_ns = 1000));
         assert_eq!(earlier_time, [LogFlaw::TimeWentBack { ns: 1 }]);
@@ -381,10 +383,10 @@ mod tests {
             log.add_to_tag(7, 0);
             log.add_to_tag(7, 2);
         });
-        assert!(matches!(gap[..], [LogFlaw::TagPlace { found: 2, expected: 1, .. }]));
+        assert_matches!(gap[..], [LogFlaw::TagPlace { found: 2, expected: 1, .. }]);
 
         let not_from_zero = flaws_of(|log| log.add_to_tag(8, 1));
-        assert!(matches!(not_from_zero[..], [LogFlaw::TagPlace { found: 1, expected: 0, .. }]));
+        assert_matches!(not_from_zero[..], [LogFlaw::TagPlace { found: 1, expected: 0, .. }]);
     }
 
     #[test]
@@ -393,18 +395,18 @@ mod tests {
             log.add(|record| record.origin = ORIGIN);
             log.add(|record| record.origin = ORIGIN);
         });
-        assert!(matches!(doubled[..], [LogFlaw::Doubled { local: 1, .. }]));
+        assert_matches!(doubled[..], [LogFlaw::Doubled { local: 1, .. }]);
 
         let after_eviction = flaws_of(|log| {
             log.add_eviction(1);
             log.add(|_| {});
         });
-        assert!(matches!(after_eviction[..], [LogFlaw::AfterEviction { .. }]));
+        assert_matches!(after_eviction[..], [LogFlaw::AfterEviction { .. }]);
 
         let below_safe_point = flaws_of(|log| {
             log.add_safe_point(5);
             log.add(|record| record.horizon = SeqNum(4));
         });
-        assert!(matches!(below_safe_point[..], [LogFlaw::BelowSafePoint { .. }]));
+        assert_matches!(below_safe_point[..], [LogFlaw::BelowSafePoint { .. }]);
     }
 }

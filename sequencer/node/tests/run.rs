@@ -1,6 +1,7 @@
 //! Tests of whole sequencers, each on a thread of its own, with a metadata store on disk.
 #![allow(missing_docs, clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "tests")]
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
@@ -227,7 +228,7 @@ fn a_sequencer_does_not_start_without_a_cluster_or_at_an_address_in_use() {
     let store: Arc<dyn MetaStore> = Arc::new(FileStore::open(directory.path()).unwrap());
     let config = Config::new(Arc::clone(&store), FIRST, "127.0.0.1:0");
     let error = run(config.clone(), Arc::default()).unwrap_err();
-    assert!(matches!(error, RunError::Meta(_)), "{error}");
+    assert_matches!(error, RunError::Meta(_), "{error}");
 
     cluster::create(&*store, 77, Durability::Flush, &[NodeId(1)]).unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -2,6 +2,7 @@
 //! behind catches up. The rules are in `src/replica.rs`.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::ops::RangeInclusive;
 
 use halfmoon_log::limits::{READ_MAX_BYTES, WRITE_MAX_BYTES};
@@ -306,14 +307,14 @@ fn records_that_do_not_fit_the_welcome_or_the_log_are_refused() {
     };
 
     let of_an_unknown_epoch = records(1..=2, 1);
-    assert!(matches!(refusal(&of_an_unknown_epoch), StreamError::History { .. }));
+    assert_matches!(refusal(&of_an_unknown_epoch), StreamError::History { .. });
 
     let whole = records(1..=2, 2);
     let incomplete = &whole[..whole.len() - 8];
-    assert!(matches!(refusal(incomplete), StreamError::Follow(FollowError::Record(_))));
+    assert_matches!(refusal(incomplete), StreamError::Follow(FollowError::Record(_)));
 
     let with_gap = [record(1, 2), record(3, 2)].concat();
-    assert!(matches!(refusal(&with_gap), StreamError::Follow(FollowError::Position { .. })));
+    assert_matches!(refusal(&with_gap), StreamError::Follow(FollowError::Position { .. }));
 }
 
 #[test]
@@ -678,7 +679,7 @@ fn a_node_keeps_records_that_it_knows_to_be_committed_and_refuses_a_log_without_
 
         let refused =
             node.try_welcome(Welcome { history: &[(1, 1), (3, 5)], tail, folded, ..WELCOME });
-        assert!(matches!(refused, Err(StreamError::Committed { .. })), "{refused:?}");
+        assert_matches!(refused, Err(StreamError::Committed { .. }));
         assert_eq!(node.replica.log().accepted().end, SeqNum(6));
 
         node.welcome(Welcome { history: &[(1, 1), (3, 6)], tail, folded, ..WELCOME });
@@ -714,7 +715,7 @@ fn a_node_whose_epochs_the_sequencer_has_forgotten_fetches_all_that_it_has_not_f
     assert_eq!(node.take_effects(), [fetch(7, 31), fetch(7, 31), watermark(7, 15)]);
 
     let too_early = node.replica.fetched(Epoch(7), SeqNum(31), &records(31..=45, 5));
-    assert!(matches!(too_early, Err(StreamError::History { .. })), "{too_early:?}");
+    assert_matches!(too_early, Err(StreamError::History { .. }));
     let rest = [records(31..=39, 3), records(40..=59, 5)].concat();
     assert_eq!(node.replica.fetched(Epoch(7), SeqNum(31), &rest), Ok(StreamOutcome::Accepted));
     assert_eq!(node.take_effects(), [follow(7, 60)]);
@@ -869,7 +870,7 @@ fn a_log_that_differs_in_the_trimmed_part_is_refused() {
     ];
     for welcome in different_logs {
         let refused = node.try_welcome(welcome);
-        assert!(matches!(refused, Err(StreamError::Trimmed { .. })), "{refused:?}");
+        assert_matches!(refused, Err(StreamError::Trimmed { .. }));
     }
 }
 
@@ -878,5 +879,5 @@ fn a_welcome_whose_history_begins_after_its_log_is_refused() {
     let mut node = Node::following(2);
     let refused =
         node.try_welcome(Welcome { history: &[(2, 11), (3, 15)], start: 10, tail: 20, ..WELCOME });
-    assert!(matches!(refused, Err(StreamError::Welcome { .. })), "{refused:?}");
+    assert_matches!(refused, Err(StreamError::Welcome { .. }));
 }

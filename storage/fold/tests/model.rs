@@ -7,6 +7,7 @@ mod feeds;
 #[path = "model/short.rs"]
 mod short;
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -692,9 +693,7 @@ fn a_result_expires_without_being_read_if_its_reminder_has_the_stamp_of_the_node
 
         let task = expire(0..u64::MAX, stamp);
         let result = store.clone().run(task.clone());
-        assert!(
-            matches!(result, TaskResult::Deleted { result_bytes, .. } if result_bytes == bytes)
-        );
+        assert_matches!(result, TaskResult::Deleted { result_bytes, .. } if result_bytes == bytes);
         assert_eq!(store.reads_of(task, Kind::Result), reads);
         assert_eq!(store, Store::default());
     }

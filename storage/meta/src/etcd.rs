@@ -317,6 +317,8 @@ impl fmt::Debug for EtcdStore {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -324,6 +326,6 @@ mod tests {
         // Nothing can be sent to port 0.
         let store = EtcdStore::new("etcd://127.0.0.1:0").unwrap();
         let error = store.compare_and_set("a", Expected::At(Revision(3)), b"").unwrap_err();
-        assert!(matches!(error, CasError::Failed(MetaError::Etcd { .. })), "{error}");
+        assert_matches!(error, CasError::Failed(MetaError::Etcd { .. }), "{error}");
     }
 }

@@ -64,6 +64,8 @@ impl Publisher {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_wire::{Incarnation, NodeId, Role};
 
     use super::*;
@@ -85,7 +87,7 @@ mod tests {
         }
         for _ in 0..2 {
             let twin = publish(2).unwrap_err();
-            assert!(matches!(twin, ClusterError::Twin { address: at, .. } if at == address(1)));
+            assert_matches!(twin, ClusterError::Twin { address: at, .. } if at == address(1));
             publish(1).unwrap();
         }
         let found = nodes::find(&store, Role::Sequencer, NodeId(11)).unwrap();

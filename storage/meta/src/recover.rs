@@ -336,6 +336,7 @@ impl Findings {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::{Duration, Instant};
 
     use halfmoon_wire::Incarnation;
@@ -474,8 +475,8 @@ mod tests {
 
         cluster::end(&store, CLUSTER).unwrap();
         let compared = compare(&store, CLUSTER, &mut Some(record), Epoch(0));
-        assert!(matches!(compared, Err(ClusterError::Ended)), "{compared:?}");
-        assert!(matches!(cluster::next_epoch(&store, NodeId(12)), Err(ClusterError::Ended)));
+        assert_matches!(compared, Err(ClusterError::Ended));
+        assert_matches!(cluster::next_epoch(&store, NodeId(12)), Err(ClusterError::Ended));
         assert!(crate::health::problems(&store, CLUSTER).unwrap()[0].contains("has ended"));
     }
 

@@ -175,6 +175,8 @@ pub fn mark_whole(store: &dyn MetaStore, node: NodeId) -> Result<(), ClusterErro
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_wire::Versions;
 
     use super::*;
@@ -209,7 +211,7 @@ mod tests {
         assert_eq!(nodes::next_incarnation(&store, NodeId(21)).unwrap(), Incarnation(6));
 
         let other = create(&store, &origin("b"), &MEMBERS);
-        assert!(matches!(other, Err(ClusterError::Exists { .. })), "{other:?}");
+        assert_matches!(other, Err(ClusterError::Exists { .. }));
     }
 
     #[test]
@@ -224,13 +226,13 @@ mod tests {
 
         // The node cannot start with another directory, whose log has another name.
         let other = disks::claim(&store, NodeId(1), first.log ^ 1);
-        assert!(matches!(other, Err(ClusterError::DiskReplaced { node: 1 })));
+        assert_matches!(other, Err(ClusterError::DiskReplaced { node: 1 }));
 
         mark_whole(&store, NodeId(1)).unwrap();
         assert!(directory_of(1).unwrap().is_whole && !directory_of(2).unwrap().is_whole);
         disks::claim(&store, NodeId(1), first.log).unwrap();
         let again = mark_whole(&store, NodeId(1));
-        assert!(matches!(again, Err(ClusterError::RestoredBefore { node: 1 })));
+        assert_matches!(again, Err(ClusterError::RestoredBefore { node: 1 }));
     }
 
     #[test]
@@ -239,7 +241,7 @@ mod tests {
         let store = FileStore::open(directory.path()).unwrap();
         let existing = cluster::create(&store, 7, Durability::Flush, &MEMBERS).unwrap();
         let refused = create(&store, &origin("a"), &MEMBERS);
-        assert!(matches!(refused, Err(ClusterError::Exists { found: 7 })));
+        assert_matches!(refused, Err(ClusterError::Exists { found: 7 }));
         assert_eq!(cluster::read(&store).unwrap(), existing);
         assert!(super::directory(&store, NodeId(1)).unwrap().is_none());
     }

@@ -113,6 +113,7 @@ impl fmt::Debug for UntilStopped {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::mpsc::Receiver;
     use std::sync::{Mutex, PoisonError};
 
@@ -157,9 +158,9 @@ mod tests {
 
         stop.store(true, Ordering::Release);
         assert_eq!(store.list("").unwrap(), [], "this call is answered at once");
-        assert!(matches!(store.get("a"), Err(MetaError::ShuttingDown)));
+        assert_matches!(store.get("a"), Err(MetaError::ShuttingDown));
         // The change may have been made.
         let error = store.compare_and_set("a", Expected::Absent, b"").unwrap_err();
-        assert!(matches!(error, CasError::Unknown { .. }), "{error}");
+        assert_matches!(error, CasError::Unknown { .. }, "{error}");
     }
 }

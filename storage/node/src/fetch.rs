@@ -162,6 +162,8 @@ impl Fetch {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -170,7 +172,7 @@ mod tests {
         let mut fetch = Fetch::new(Epoch(1), SeqNum(1), vec![NodeId(2), NodeId(3)], now);
         let mut is_answered = |fetch: &mut Fetch| {
             now += FETCH_RETRY;
-            assert!(matches!(fetch.next_step(now), FetchStep::LookUp(_)));
+            assert_matches!(fetch.next_step(now), FetchStep::LookUp(_));
             fetch.dialled(lane);
             assert_eq!(fetch.lane_up(lane, now), FetchStep::Ask(lane));
             now += slow;

@@ -407,6 +407,8 @@ impl Drop for LocalTransport {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::conformance::{ADDRESS, Site};
 
@@ -433,7 +435,7 @@ mod tests {
         let mut first = net.transport(Arc::new(NoWaker));
         let mut second = net.transport(Arc::new(NoWaker));
         assert_eq!(first.listen("here").unwrap(), "here");
-        assert!(matches!(second.listen("here"), Err(ListenError::InUse { .. })));
+        assert_matches!(second.listen("here"), Err(ListenError::InUse { .. }));
         drop(first);
         assert!(second.listen("here").is_ok());
         assert_ne!(second.listen("x:0").unwrap(), second.listen("x:0").unwrap());

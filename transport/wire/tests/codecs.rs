@@ -2,6 +2,8 @@
 //! panic.
 #![allow(missing_docs, reason = "tests")]
 
+use std::assert_matches;
+
 use halfmoon_fuzz::Fuzzer;
 use halfmoon_wire::health::{EngineCheck, Fitness, Health, Probe, ProbeAnswer, Setting, Standing};
 use halfmoon_wire::payload::Stored;
@@ -464,7 +466,7 @@ fn a_hello_of_another_version_is_refused_with_its_version() {
     assert_eq!(Hello::parse(&bytes).unwrap(), hello);
     bytes[4] ^= 0xff;
     let error = Hello::parse(&bytes).unwrap_err();
-    assert!(matches!(error, DecodeError::Version { ours: HELLO_VERSION, .. }), "{error}");
+    assert_matches!(error, DecodeError::Version { ours: HELLO_VERSION, .. }, "{error}");
 }
 
 #[test]

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::sync::mpsc;
 
 use super::*;
@@ -21,7 +22,7 @@ fn check(is_spoilt_here: bool, is_spoilt_there: bool) -> anyhow::Result<Checked>
         end.serve()
     });
     let checked = end(is_spoilt_here).run(TransportKind::Tcp, &address.recv()?);
-    assert!(matches!(other.join(), Ok(Ok(()))), "the other end has failed");
+    assert_matches!(other.join(), Ok(Ok(())), "the other end has failed");
     checked
 }
 

@@ -270,6 +270,7 @@ fn find_dialler(from: SocketAddr, to: SocketAddr, processes: &Processes) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::{Read, Write};
 
     use super::*;
@@ -345,6 +346,6 @@ mod tests {
         drop(stream);
         // The node ends with its first connection, so the relay has nothing to connect to.
         let mut second = std::net::TcpStream::connect(addresses.advertise).unwrap();
-        assert!(matches!(second.read(&mut [0]), Ok(0) | Err(_)));
+        assert_matches!(second.read(&mut [0]), Ok(0) | Err(_));
     }
 }

@@ -99,6 +99,8 @@ impl Health {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_transport::Traffic;
 
     use super::*;
@@ -124,7 +126,7 @@ mod tests {
         assert_eq!(health.check_ready(now), Err(Unready::Incomplete(copying)));
 
         let later = now + 2 * STUCK_AFTER;
-        assert!(matches!(health.check(later), Err(Unready::Stuck(_))));
-        assert!(matches!(health.check_ready(later), Err(Unready::Stuck(_))));
+        assert_matches!(health.check(later), Err(Unready::Stuck(_)));
+        assert_matches!(health.check_ready(later), Err(Unready::Stuck(_)));
     }
 }

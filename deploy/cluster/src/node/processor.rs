@@ -147,6 +147,8 @@ pub fn parse_list(list: &str) -> Vec<usize> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -164,6 +166,6 @@ mod tests {
         // No node and no other test has this number.
         let processor = 100_000 + std::process::id() as usize;
         let claims = [Claim::of(processor), Claim::of(processor)];
-        assert!(matches!(claims, [Some(_), None]));
+        assert_matches!(claims, [Some(_), None]);
     }
 }

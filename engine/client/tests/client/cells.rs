@@ -1,5 +1,6 @@
 //! Reads and writes of cells.
 
+use std::assert_matches;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -167,7 +168,7 @@ fn a_cell_is_written_back_as_it_was_read_even_if_the_memory_changes() {
         memory::copy_in(arena.words(), 0, &vec![66; 200_000]).unwrap();
         (0..3).for_each(|node| world.node(node).mute = false);
         world.until("the cell", |_| cell.borrow().is_some());
-        assert!(matches!(&*cell.borrow(), Some(Ok(Some(_)))));
+        assert_matches!(&*cell.borrow(), Some(Ok(Some(_))));
         for node in 0..3 {
             let cell = &world.node(node).store.cells[&key()];
             let is_right = cell.1.as_ref() == Some(&value);

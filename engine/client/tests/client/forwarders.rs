@@ -1,5 +1,7 @@
 //! An engine gets the records of the log from another engine.
 
+use std::assert_matches;
+
 use halfmoon_client::testing::{ENGINE, World};
 use halfmoon_client::{Appended, Driver, FixedDirectory};
 use halfmoon_tcp::Tcp;
@@ -24,7 +26,7 @@ fn append_beside(world: &mut World, forwarder: &mut Forwarder) {
     let log = world.driver.log();
     let answer = world.start(async move { log.append(&request(&[], &[TAG])).await });
     until(world, forwarder, |_| answer.borrow().is_some());
-    assert!(matches!(answer.take(), Some(Ok(Appended::At(_)))));
+    assert_matches!(answer.take(), Some(Ok(Appended::At(_))));
 }
 
 /// Appends until the client follows the forwarder alone.

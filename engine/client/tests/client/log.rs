@@ -1,5 +1,6 @@
 //! Reads of the log, and the reports that an engine sends to the sequencer.
 
+use std::assert_matches;
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -134,7 +135,7 @@ fn a_client_stops_using_a_log_that_lacks_applied_records() {
     world.ready();
     for _ in 0..3 {
         let answer = append(&mut world);
-        assert!(matches!(answer, Ok(Appended::At(_))), "{answer:?}");
+        assert_matches!(answer, Ok(Appended::At(_)));
     }
 
     let log = world.driver.log();
@@ -153,7 +154,7 @@ fn a_client_begins_at_the_start_of_the_log_and_ends_if_its_next_record_is_trimme
     world.ready();
     for _ in 0..3 {
         let answer = append(&mut world);
-        assert!(matches!(answer, Ok(Appended::At(_))), "{answer:?}");
+        assert_matches!(answer, Ok(Appended::At(_)));
     }
 
     // The client has applied four records. While it has no sequencer, a fifth record is added and trimmed.
@@ -172,7 +173,7 @@ fn a_client_begins_at_the_start_of_the_log_and_ends_if_its_next_record_is_trimme
     assert_eq!((log.start(), log.index_start()), (SeqNum(5), SeqNum(5)));
 
     let answer = world.run(async move { log.append(&request(&at_length(0), &[TAG])).await });
-    assert!(matches!(answer, Ok(Appended::At(_))), "the tag begins anew: {answer:?}");
+    assert_matches!(answer, Ok(Appended::At(_)), "the tag begins anew: {answer:?}");
     let (log, deadline) = (world.driver.log(), world.deadline(1_000));
     let gone = world.run(async move { log.record(SeqNum(3), deadline).await.map(|_| ()) });
     assert_eq!(gone, Err(LogError::Trimmed));

@@ -1,5 +1,6 @@
 //! Stored values, and values that are sent from memory or land there.
 
+use std::assert_matches;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -325,9 +326,9 @@ fn names_and_values_over_their_limits_are_refused_at_once() {
         ]
     });
 
-    assert!(matches!(results[0], Err(StateError::TooLarge { what: "key", .. })));
-    assert!(matches!(results[1], Err(StateError::TooLarge { what: "table name", .. })));
-    assert!(matches!(results[2], Err(StateError::TooLarge { what: "value", .. })));
+    assert_matches!(results[0], Err(StateError::TooLarge { what: "key", .. }));
+    assert_matches!(results[1], Err(StateError::TooLarge { what: "table name", .. }));
+    assert_matches!(results[2], Err(StateError::TooLarge { what: "value", .. }));
     assert_eq!(results[3], Err(StateError::OutOfBounds));
     assert_eq!(results[4], Err(StateError::Empty));
 }

@@ -1,5 +1,7 @@
 //! Calls and their answers, deployments, and questions about the engine.
 
+use std::assert_matches;
+
 use halfmoon_api::functions::Functions;
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
@@ -153,7 +155,7 @@ fn a_client_whose_deadline_passes_gets_the_id_of_its_call_once_that_is_sure_to_r
     let (sender, ids) = mpsc::channel();
     let fixture = Fixture::new(move |command| {
         let Command::Keep(id, reply) = command else { return calls.push(command) };
-        assert!(matches!(calls.last(), Some(Command::Invoke(invoke, _)) if invoke.id == id));
+        assert_matches!(calls.last(), Some(Command::Invoke(invoke, _)) if invoke.id == id);
         sender.send(id).unwrap();
         reply.send(answers.pop().unwrap()).unwrap();
     });

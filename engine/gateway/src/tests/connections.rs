@@ -1,5 +1,7 @@
 //! Connections: slow clients, limits, and the end of the gateway.
 
+use std::assert_matches;
+
 use halfmoon_host::budget::Account;
 use halfmoon_wire::FunctionName;
 
@@ -227,5 +229,5 @@ fn a_port_in_use_is_named_as_the_reason() {
     let directory = tempfile::tempdir().unwrap();
     let context = context(Commands::new(|| {}), directory.path());
     let error = Gateway::start(fixture.addresses(), context).unwrap_err();
-    assert!(matches!(error, GatewayError::InUse { .. }), "{error}");
+    assert_matches!(error, GatewayError::InUse { .. }, "{error}");
 }

@@ -1,5 +1,7 @@
 //! HTTP/2: many calls on one connection, and the limits of streams.
 
+use std::assert_matches;
+
 use axum::http::{Request, Response};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream, SendStream};
@@ -259,7 +261,7 @@ async fn a_client_that_is_refused_may_go_on_sending() {
     body.reserve_capacity(1);
     assert_eq!(answer.await.unwrap().status(), 404);
     let room = std::future::poll_fn(|cx| body.poll_capacity(cx)).await;
-    assert!(matches!(room, Some(Ok(_))), "{room:?}");
+    assert_matches!(room, Some(Ok(_)));
 }
 
 #[tokio::test]

@@ -1,6 +1,8 @@
 //! The tests write a log as a list of records: `open(1, 1)` opens epoch 1 at position 1, and `data(2, 1)` is
 //! a record of that epoch at position 2.
 
+use std::assert_matches;
+
 use halfmoon_wire::{Incarnation, LocalId, NewRecord, Open, Origin, Tag, TagPlace};
 
 use super::*;
@@ -156,9 +158,9 @@ fn an_epoch_that_begins_within_the_applied_log_is_refused() {
     apply(&mut applied_log);
 
     let error = applied_log.enter(start(2, 2), SeqNum(0), &MEMBERS).unwrap_err();
-    assert!(matches!(error, EnterError::Diverged { .. }), "{error}");
+    assert_matches!(error, EnterError::Diverged { .. }, "{error}");
     let error = applied_log.enter(start(1, 2), SeqNum(0), &MEMBERS).unwrap_err();
-    assert!(matches!(error, EnterError::Diverged { .. }), "{error}");
+    assert_matches!(error, EnterError::Diverged { .. }, "{error}");
 }
 
 #[test]
@@ -202,7 +204,7 @@ fn a_damaged_record_is_refused_and_those_before_it_are_kept() {
     let last = stream.len() - 8;
     stream[last] ^= 1;
     let error = applied_log.extend(Epoch(1), SeqNum(1), &stream).unwrap_err();
-    assert!(matches!(error, StreamError::Corrupt(DecodeError::Checksum { .. })), "{error}");
+    assert_matches!(error, StreamError::Corrupt(DecodeError::Checksum { .. }), "{error}");
     assert_eq!(applied_log.next_needed(), SeqNum(2));
 }
 
@@ -211,7 +213,7 @@ fn records_beyond_the_limit_are_refused_until_others_are_applied() {
     let mut applied_log = AppliedLog::new(Limits { held_bytes: 200, ..Limits::default() });
     applied_log.enter(start(1, 1), SeqNum(0), &MEMBERS).unwrap();
     let error = extend(&mut applied_log, 1, &[open(1, 1), data(2, 1), data(3, 1)]).unwrap_err();
-    assert!(matches!(error, StreamError::HeldFull { .. }), "{error}");
+    assert_matches!(error, StreamError::HeldFull { .. }, "{error}");
 
     commit(&mut applied_log, 1, 9);
     apply(&mut applied_log);
@@ -274,7 +276,7 @@ fn a_tag_begins_anew_once_all_of_it_is_trimmed_and_its_records_are_still_found()
     extend(&mut applied_log, 1, &[tagged(6, 0)]).unwrap();
     commit(&mut applied_log, 1, 6);
     let error = applied_log.apply(usize::MAX, |_| {}).unwrap_err();
-    assert!(matches!(error, ApplyError::Tag(TagError { expected: 1, found: 0, .. })), "{error}");
+    assert_matches!(error, ApplyError::Tag(TagError { expected: 1, found: 0, .. }), "{error}");
 }
 
 #[test]
@@ -303,7 +305,7 @@ fn a_record_that_skips_a_place_of_its_tag_stops_the_applied_log() {
     extend(&mut applied_log, 1, &[open(1, 1), tagged(2, 0), tagged(3, 2)]).unwrap();
     commit(&mut applied_log, 1, 3);
     let error = applied_log.apply(usize::MAX, |_| {}).unwrap_err();
-    assert!(matches!(error, ApplyError::Tag(TagError { expected: 1, found: 2, .. })), "{error}");
+    assert_matches!(error, ApplyError::Tag(TagError { expected: 1, found: 2, .. }), "{error}");
     assert_eq!(applied_log.applied(), SeqNum(2));
 }
 

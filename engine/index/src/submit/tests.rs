@@ -1,6 +1,8 @@
 //! Each test plays both sides: it submits appends, and gives their records or refusals back. An append is
 //! named by its token and by its local id, which begins at 1.
 
+use std::assert_matches;
+
 use halfmoon_wire::{NewRecord, Origin, append_views};
 
 use super::*;
@@ -306,11 +308,11 @@ fn appends_over_a_limit_are_refused_with_an_error() {
     let horizon = SeqNum::MAX;
     let long = vec![0; limits::RECORD_MAX_BYTES];
     let append = NewAppend { horizon, conditions: &[], tags: &[], payload: &long };
-    assert!(matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. })));
+    assert_matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. }));
 
     let tags = vec![Tag(1); limits::TAGS_MAX + 1];
     let append = NewAppend { horizon, conditions: &[], tags: &tags, payload: b"" };
-    assert!(matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. })));
+    assert_matches!(submissions.submit(1, &append), Err(SubmitError::TooLarge { .. }));
 
     let append = NewAppend { horizon, conditions: &[], tags: &[], payload: b"" };
     for token in 0..IN_FLIGHT_MAX as u64 {

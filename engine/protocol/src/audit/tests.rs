@@ -1,5 +1,7 @@
 //! Each test makes a short log of one root and its callees, and looks at the flaws that the audit finds.
 
+use std::assert_matches;
+
 use halfmoon_wire::{
     Epoch, Incarnation, LocalId, NewRecord, NodeId, Origin, RecordKind, Records, TagPlace,
 };
@@ -114,30 +116,30 @@ fn a_root_that_began_before_the_log_needs_no_init() {
 
     // This root began after the start of the log, so its Init cannot have been trimmed.
     let after_start = flaws_after(SeqNum(9), SeqNum(10), &log).0;
-    assert!(matches!(after_start[..], [StepFlaw::BeforeInit { .. }, _]), "{after_start:?}");
+    assert_matches!(after_start[..], [StepFlaw::BeforeInit { .. }, _], "{after_start:?}");
 }
 
 #[test]
 fn each_flaw_is_reported() {
     let found = |log: &[TaggedEntry]| flaws(log).0;
     let early = found(&[step(InstanceId(8), 0, Body::Fence), begin()]);
-    assert!(matches!(early[..], [StepFlaw::BeforeInit { .. }]), "{early:?}");
+    assert_matches!(early[..], [StepFlaw::BeforeInit { .. }], "{early:?}");
 
     let twice = found(&[begin(), begin()]);
-    assert!(matches!(twice[..], [StepFlaw::MisplacedInit { .. }]), "{twice:?}");
+    assert_matches!(twice[..], [StepFlaw::MisplacedInit { .. }], "{twice:?}");
 
     let late = found(&[begin(), end(1), step(ROOT, 2, Body::Fence)]);
-    assert!(matches!(late[..], [StepFlaw::AfterFinish { .. }]), "{late:?}");
+    assert_matches!(late[..], [StepFlaw::AfterFinish { .. }], "{late:?}");
 
     let cancel = (entry(ROOT, Body::Cancel), vec![(tag::cancel(ROOT), 0)]);
     let after = found(&[begin(), cancel.clone(), step(ROOT, 1, Body::Fence), end(2)]);
-    assert!(matches!(after[..], [StepFlaw::AfterCancel { .. }]), "{after:?}");
+    assert_matches!(after[..], [StepFlaw::AfterCancel { .. }], "{after:?}");
     let before = found(&[cancel, begin()]);
-    assert!(matches!(before[..], [StepFlaw::AfterCancel { .. }]), "{before:?}");
+    assert_matches!(before[..], [StepFlaw::AfterCancel { .. }], "{before:?}");
 
     let object = Object { table: "t".into(), key: [1].into() };
     let untagged = found(&[begin(), step(ROOT, 1, Body::Write { object, value: None })]);
-    assert!(matches!(untagged[..], [StepFlaw::MissingTag { .. }]), "{untagged:?}");
+    assert_matches!(untagged[..], [StepFlaw::MissingTag { .. }], "{untagged:?}");
 
     // A step of a second root that names the run of the first one.
     let other = Init { fingerprint: 10, root: InstanceId(9), ..init() };
@@ -149,5 +151,5 @@ fn each_flaw_is_reported() {
         (tag::intent(), 1),
     ];
     let mixed = found(&[begin(), (foreign, tags), step(InstanceId(9), 1, Body::Fence)]);
-    assert!(matches!(mixed[..], [StepFlaw::ForeignRun { .. }]), "{mixed:?}");
+    assert_matches!(mixed[..], [StepFlaw::ForeignRun { .. }], "{mixed:?}");
 }

@@ -58,6 +58,7 @@ const fn check(functions: usize, tables: usize) -> Result<(), DeployError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::ops::Range;
 
     use halfmoon_wire::SeqNum;
@@ -79,7 +80,7 @@ mod tests {
     fn fits(registry: &mut Registry, record: &Record) -> bool {
         let seq = registry.deployment_at(SeqNum::MAX).unwrap_or_default().next();
         let applied = registry.apply(seq, &record.encode(&[]).unwrap());
-        assert!(matches!(applied, Ok(_) | Err(DeployError::Full { .. })), "{applied:?}");
+        assert_matches!(applied, Ok(_) | Err(DeployError::Full { .. }));
         applied.is_ok()
     }
 

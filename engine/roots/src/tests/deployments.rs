@@ -1,5 +1,7 @@
 //! Deployments, and how long the cluster keeps their binaries.
 
+use std::assert_matches;
+
 use halfmoon_registry::manifest::Version;
 use tokio::sync::oneshot;
 
@@ -51,7 +53,7 @@ pub(super) fn a_late_deployment_is_refused() {
         };
 
         if is_late {
-            assert!(matches!(deployed, Err(NotDone::Unavailable(_))), "{deployed:?}");
+            assert_matches!(deployed, Err(NotDone::Unavailable(_)));
         } else {
             assert!(deployed.is_ok(), "{deployed:?}");
         }

@@ -2,6 +2,7 @@
 //! or are parked, or wait for their next attempt. Each function is a list of [`Line`]s. Some lines wait at a
 //! *gate* until the test opens it.
 
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -271,7 +272,7 @@ impl TestEngine {
     fn set(&mut self, value: &[u8]) {
         let invoke = self.request("set", value);
         let set = self.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-        assert!(matches!(set, Invoked::Ended { .. }), "{set:?}");
+        assert_matches!(set, Invoked::Ended { .. });
     }
 
     /// The safe point that the engine has reported last.

@@ -1,5 +1,6 @@
 //! Roots that rest take no task and no seat, and keep only their own function from getting requests.
 
+use std::assert_matches;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
@@ -35,7 +36,7 @@ fn with_resting(count: usize) -> TestEngine {
         let mut invoke = engine.request("f", b"away");
         invoke.keyed = true;
         let answer = engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-        assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+        assert_matches!(answer, Invoked::Retrying(_));
     }
     engine
 }

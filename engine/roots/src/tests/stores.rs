@@ -2,6 +2,7 @@
 
 pub(super) mod pace;
 
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -327,7 +328,7 @@ pub(super) fn objects_move_to_the_store_and_deletions_follow() {
     }
 
     let refused = cluster.try_put(LOG, "a", Some(DELETION));
-    assert!(matches!(refused, Err(NotDone::Refused(_))), "{refused:?}");
+    assert_matches!(refused, Err(NotDone::Refused(_)));
 }
 
 #[test]
@@ -432,11 +433,11 @@ fn a_call_is_suspended_while_the_store_is_away() {
     // The writes of the other table do not wait for the store.
     let invoke = cluster.engine.request("write", b"log");
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-    assert!(matches!(answer, Invoked::Ended { .. }), "{answer:?}");
+    assert_matches!(answer, Invoked::Ended { .. });
 
     let invoke = cluster.engine.request("write", b"cells");
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    assert_matches!(answer, Invoked::Retrying(_));
     cluster.engine.until("the suspension", |engine| {
         let suspensions = engine.inner.base.metrics.suspensions_total.load(Ordering::Relaxed);
         suspensions > 0 && engine.inner.least_horizon().is_none()
@@ -450,7 +451,7 @@ pub(super) fn a_call_whose_write_is_unknown_leaves_a_log_that_fills_up() {
     let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
     let id = invoke.id;
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    assert_matches!(answer, Invoked::Retrying(_));
     cluster.database.is_away.set(true);
 
     // After a suspension, the write would be made again with a higher rank.
@@ -496,7 +497,7 @@ pub(super) fn a_write_that_was_not_sent_is_not_made_later() {
     cluster.database.connections.set(Connections::Refused);
     let invoke = Invoke { keyed: true, ..cluster.engine.request("write", b"cells") };
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    assert_matches!(answer, Invoked::Retrying(_));
 
     // A suspension waits for the unfinished puts, and the store takes none.
     cluster.database.is_away.set(true);
@@ -520,7 +521,7 @@ pub(super) fn a_store_that_has_gone_back_is_refused() {
         let read = async move { External::of(&engine.base, table).unwrap().get_cell(b"a").await };
         let error = cluster.engine.world.run(read).err().expect("an old value is read");
         assert!(error.to_string().contains("gone back"), "{error}");
-        assert!(matches!(cluster.try_put(table, "a", Some(b"3")), Err(NotDone::Refused(_))));
+        assert_matches!(cluster.try_put(table, "a", Some(b"3")), Err(NotDone::Refused(_)));
     }
     let problems = cluster.engine.ask(Command::Describe).problems;
     assert!(
@@ -543,7 +544,7 @@ pub(super) fn a_table_waits_for_the_end_of_a_restore() {
         let engine = Rc::clone(&cluster.engine.inner);
         let read = async move { External::of(&engine.base, table).unwrap().get_cell(b"a").await };
         assert!(cluster.engine.world.run(read).is_err(), "the row is taken for absent");
-        assert!(matches!(cluster.adopt(table), Err(NotDone::Refused(_))));
+        assert_matches!(cluster.adopt(table), Err(NotDone::Refused(_)));
     }
 
     cluster.database.memory.replace(dump);
@@ -676,7 +677,7 @@ fn an_operator_can_accept_that_a_store_has_gone_back() {
 
         for (table, b) in [(LOG, Some("b=kept")), (CELLS, None)] {
             cluster.until_problem(table, true);
-            assert!(matches!(cluster.adopt(table), Err(NotDone::Refused(_))));
+            assert_matches!(cluster.adopt(table), Err(NotDone::Refused(_)));
             assert_eq!(
                 [cluster.accept_loss(table), cluster.accept_loss(table)],
                 [Ok(era), Ok(era)]
@@ -708,7 +709,7 @@ pub(super) fn a_restored_cluster_adopts_the_newest_value_of_each_object() {
         cluster.as_first(table, Action::Prune { floor, below: Rank::at(1, floor) });
 
         let refused = cluster.try_put(table, "a", Some(b"1"));
-        assert!(matches!(refused, Err(NotDone::Refused(_))), "{refused:?}");
+        assert_matches!(refused, Err(NotDone::Refused(_)));
         assert_eq!([cluster.adopt(table), cluster.adopt(table)], [Ok(2), Ok(2)]);
     }
 
@@ -756,8 +757,8 @@ pub(super) fn a_store_that_lacks_evicted_objects_is_not_adopted() {
     cluster.tend(LOG);
 
     let mut cluster = Cluster { database: Rc::new(earlier), ..cluster }.restored();
-    assert!(matches!(cluster.adopt(LOG), Err(NotDone::Refused(why)) if why.contains("older")));
-    assert!(matches!(cluster.adopt("default/own"), Err(NotDone::Refused(_))));
+    assert_matches!(cluster.adopt(LOG), Err(NotDone::Refused(why)) if why.contains("older"));
+    assert_matches!(cluster.adopt("default/own"), Err(NotDone::Refused(_)));
     assert_eq!(
         cluster.adopt("default/none"),
         Err(NotDone::UnknownTable("default/none".to_owned()))
@@ -787,7 +788,7 @@ fn park_and_resume(table: &str, input: &[u8]) -> Cluster {
     let invoke = Invoke { keyed: true, ..cluster.engine.request("write", input) };
     let id = invoke.id;
     let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(invoke), reply));
-    assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+    assert_matches!(answer, Invoked::Retrying(_));
 
     cluster.adopt(table).unwrap();
     assert!(settle(&mut cluster.engine, id).contains("was adopted"));
@@ -804,14 +805,14 @@ fn a_second_cluster_is_refused_until_it_adopts_and_then_the_first_one_is() {
     let mut second = Cluster::undeployed(2, Rc::clone(&first.database));
     for table in [LOG, CELLS] {
         let refused = second.deploy(MANIFEST).err();
-        assert!(matches!(refused, Some(NotDone::Refused(why)) if why.contains(table)));
+        assert_matches!(refused, Some(NotDone::Refused(why)) if why.contains(table));
         assert_eq!(second.adopt(table), Ok(2));
     }
     second.deploy(MANIFEST).unwrap();
     assert_eq!(second.objects(CELLS), ["a=1"]);
 
     first.until_problem(LOG, true);
-    assert!(matches!(first.try_put(LOG, "a", None), Err(NotDone::Refused(_))));
+    assert_matches!(first.try_put(LOG, "a", None), Err(NotDone::Refused(_)));
 }
 
 #[test]
@@ -825,15 +826,12 @@ fn a_table_keeps_its_store() {
     ] {
         let manifest = format!(r#"{{"functions":[{{"name":"f"}}],"tables":[{table}]}}"#);
         let refused = cluster.deploy(manifest.as_bytes()).err();
-        assert!(
-            matches!(&refused, Some(NotDone::Refused(why)) if why.contains(words)),
-            "{refused:?}"
-        );
+        assert_matches!(&refused, Some(NotDone::Refused(why)) if why.contains(words));
     }
 
     let policy = halfmoon_wire::transition::LoggingPolicy::Write;
     let set = cluster.engine.ask(|reply| Command::SetTable(LOG.to_owned(), policy, reply));
-    assert!(matches!(set, Err(NotDone::Refused(_))), "{set:?}");
+    assert_matches!(set, Err(NotDone::Refused(_)));
 }
 
 #[test]
@@ -849,14 +847,14 @@ fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
         cluster.put(LOG, "old", "1");
         let wanted = manifest(&format!(r#",{{"name":"log",{more}}}"#));
         let refused = cluster.deploy(&wanted);
-        assert!(matches!(&refused, Err(NotDone::Refused(why)) if why.contains("table drop")));
+        assert_matches!(&refused, Err(NotDone::Refused(why)) if why.contains("table drop"));
 
         // This call does not get beyond its first write for now.
         cluster.database.is_full.set(true);
         let earlier = Invoke { keyed: true, ..cluster.engine.request("write", b"log") };
         let id = earlier.id;
         let answer = cluster.engine.ask(|reply| Command::Invoke(Box::new(earlier), reply));
-        assert!(matches!(answer, Invoked::Retrying(_)), "{answer:?}");
+        assert_matches!(answer, Invoked::Retrying(_));
 
         cluster.deploy(&manifest("")).unwrap();
         cluster.data(|reply| DataCommand::Drop(LOG.to_owned(), None, reply)).unwrap();
@@ -866,7 +864,7 @@ fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
 
         let later = Box::new(cluster.engine.request("write", b"log"));
         let answer = cluster.engine.ask(|reply| Command::Invoke(later, reply));
-        assert!(matches!(answer, Invoked::Ended { .. }), "{answer:?}");
+        assert_matches!(answer, Invoked::Ended { .. });
         assert_eq!(cluster.objects(LOG), ["called=log"]);
 
         let table = cluster.engine.inner.base.registry.borrow().declared(LOG).unwrap();

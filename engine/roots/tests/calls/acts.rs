@@ -1,5 +1,6 @@
 //! What people do to calls: they cancel one or many, dismiss them, and list them.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -82,7 +83,7 @@ fn force_ends_a_call_whatever_its_stream_has() {
         let mut engine = engine.killed();
         engine.until_parked(id);
         let asked = engine.ask(|reply| Command::ForceCancel(id, reply));
-        assert!(matches!(asked, Cancelled::Asked(_)), "{kind}: {asked:?}");
+        assert_matches!(asked, Cancelled::Asked(_), "{kind}: {asked:?}");
         engine.go_on_for(Duration::from_millis(200));
         assert_eq!(engine.inner.unfinished_of_cluster(), 0, "{kind}");
         assert_eq!(engine.end_of(id), Ended::Cancelled, "{kind}");
@@ -125,9 +126,9 @@ fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_g
         assert!(engine.ids_in(&[State::Waiting, State::Parked]).contains(&id));
 
         let asked = engine.ask(|reply| Command::ForceCancel(id, reply));
-        assert!(matches!(asked, Cancelled::Asked(_)), "{asked:?}");
+        assert_matches!(asked, Cancelled::Asked(_));
         assert_eq!([id, next].map(|it| engine.end_of(it)), [Ended::Cancelled, done()]);
-        assert!(matches!(engine.end_of(parent), Ended::Failed(_)));
+        assert_matches!(engine.end_of(parent), Ended::Failed(_));
         engine.until_listed(1);
         engine.ask(|reply| Command::Dismiss(parent, reply)).unwrap();
         engine.until_nothing_is_left();
@@ -140,12 +141,12 @@ fn a_call_in_doubt_stays_listed_until_it_is_dismissed() {
     let mut engine = TestEngine::new(app_with(function.waits()));
     let id = engine.start();
     engine.trim_once_suspended();
-    assert!(matches!(engine.ask(|reply| Command::Dismiss(id, reply)), Ok(RootStatus::Retrying(_))));
+    assert_matches!(engine.ask(|reply| Command::Dismiss(id, reply)), Ok(RootStatus::Retrying(_)));
     engine.cancel(id);
     engine.until_listed(1);
 
     for cancel in [Command::Cancel, Command::ForceCancel] {
-        assert!(matches!(engine.ask(|reply| cancel(id, reply)), Cancelled::Ended(_)));
+        assert_matches!(engine.ask(|reply| cancel(id, reply)), Cancelled::Ended(_));
         assert_eq!(engine.counted(|m| &m.failed_unnoticed), 1);
     }
     engine.ask(|reply| Command::Dismiss(id, reply)).unwrap();

@@ -1,5 +1,6 @@
 //! The cause of a failure decides what becomes of its call, and its words do not.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{App, Ctx, Error, Function, Result};
@@ -137,7 +138,7 @@ fn a_doubt_stays_although_a_release_reads_the_result() {
     for (number, pay) in PAYMENTS.into_iter().enumerate() {
         for (function, kind) in [("order", Kind::Waits), ("f", Kind::Plain)] {
             let ended = end_after_repairs(pay, function, kind);
-            assert!(matches!(ended, Ended::InDoubt(_)), "{number} in {function}: {ended:?}");
+            assert_matches!(ended, Ended::InDoubt(_), "{number} in {function}: {ended:?}");
         }
     }
 }

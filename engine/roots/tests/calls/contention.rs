@@ -1,5 +1,6 @@
 //! Objects that many invocations change or read at once.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{App, Ctx, Function, Table};
@@ -324,7 +325,7 @@ fn a_call_that_cannot_pass_the_line_before_its_deadline_is_refused_at_once() {
     let (hasty, patient) = (engine.invoke(within(200)), engine.invoke(within(30_000)));
     engine.until("their waits", |engine| engine.counted(|m| &m.turns_total) >= waits + 2);
     gates.iter().for_each(Gate::open);
-    assert!(matches!(engine.answer(hasty), Invoked::Overloaded(why) if why.contains("one object")));
+    assert_matches!(engine.answer(hasty), Invoked::Overloaded(why) if why.contains("one object"));
     assert_eq!(returned(&engine.answer(patient)), Some(&[18][..]));
 }
 

@@ -1,6 +1,7 @@
 //! Replays that differ within one version. One list of programs runs on a real engine, in each way in which
 //! a call is replayed, and on the engine for tests.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -297,7 +298,7 @@ fn a_function_that_leaves_a_side_effect_is_parked_on_both_engines() {
     };
     let app = app(body, Cause::Sleep, &Gate::new_open());
     let ended = testing::harness(&app).unwrap().invoke("f", b"");
-    assert!(matches!(ended, Err(FakeError::NotDeterministic { .. })), "{ended:?}");
+    assert_matches!(ended, Err(FakeError::NotDeterministic { .. }));
 
     let mut engine = TestEngine::new(app);
     let id = engine.start();

@@ -1,5 +1,6 @@
 //! Errors say whether an invocation may have had effects. They never deny effects that are possible.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{App, Function};
@@ -73,7 +74,7 @@ fn an_unlogged_root_that_did_nothing_is_given_up() {
     let app = App::new().function_with(function.max_attempts(1));
     let mut engine = TestEngine::new(Setup { protocol: Some(Protocol::Unlogged), ..app.into() });
     let outcome = engine.call(unkeyed("f", b""));
-    assert!(matches!(&outcome, Invoked::GaveUp { .. }), "{outcome:?}");
+    assert_matches!(&outcome, Invoked::GaveUp { .. });
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Invocations that fail. They are tried again for a long time, go on once the cause is mended, and can be
 //! cancelled.
 
+use std::assert_matches;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -117,7 +118,7 @@ fn a_root_that_asks_for_retries_for_a_long_time_is_not_parked() {
         retry.next_in_ms.is_some_and(|ms| ms > 6_000)
     });
     let outcome = engine.call(keyed("f", "key", b"in"));
-    assert!(matches!(outcome, Invoked::Retrying(_)), "a client is answered during the pause");
+    assert_matches!(outcome, Invoked::Retrying(_), "a client is answered during the pause");
 
     function.set(Behaviour::Return);
     engine.until("its end", |engine| matches!(engine.status(id), RootStatus::Ended { .. }));
@@ -135,7 +136,7 @@ fn a_failing_call_without_effects_is_given_up() {
     let function = |_: &mut Ctx, _: &[u8]| Err(Error::retry("the provider is away"));
     let mut engine = TestEngine::new(App::new().function("f", function));
     let outcome = engine.call(unkeyed("f", b""));
-    assert!(matches!(&outcome, Invoked::GaveUp { error } if error.contains("away")), "{outcome:?}");
+    assert_matches!(&outcome, Invoked::GaveUp { error } if error.contains("away"));
 }
 
 #[test]
@@ -185,7 +186,7 @@ fn a_root_without_a_running_attempt_is_cancelled_at_once_and_not_attempted_again
         let request = keyed("f", "key", b"in");
         let id = request.id;
         let outcome = engine.call(request);
-        assert!(matches!(outcome, Invoked::Parked { .. } | Invoked::Retrying(_)), "{outcome:?}");
+        assert_matches!(outcome, Invoked::Parked { .. } | Invoked::Retrying(_));
         engine.until("the end of its attempt", |engine| engine.inner.is_quiet());
 
         let attempts = engine.counted(|m| &m.attempts_total);
@@ -224,7 +225,7 @@ fn a_call_that_was_never_sent_cannot_be_cancelled_and_may_be_sent_later() {
     let request = keyed("f", "key", b"in");
     let (reply, cancelled) = oneshot::channel();
     engine.carry_out(Command::Cancel(request.id, reply));
-    assert!(matches!(engine.answer(cancelled), Cancelled::Unknown));
+    assert_matches!(engine.answer(cancelled), Cancelled::Unknown);
     assert_eq!(returned(&engine.call(request)), Some(&b"out"[..]));
 }
 
@@ -261,7 +262,7 @@ fn a_failed_call_can_be_started_again_under_the_same_key() {
     for mended in [false, true] {
         is_mended.store(mended, Ordering::SeqCst);
         let outcome = engine.call(request());
-        assert!(matches!(&outcome, Invoked::Ended { ended: Ended::Failed(_), .. }), "{outcome:?}");
+        assert_matches!(&outcome, Invoked::Ended { ended: Ended::Failed(_), .. });
     }
 
     assert_eq!(restart(&mut engine), Restarted::Started(Invoked::Accepted));
@@ -274,7 +275,7 @@ fn a_failed_call_can_be_started_again_under_the_same_key() {
     assert_eq!(engine.counted(|m| &m.roots_finished_total), finished);
 
     let RootStatus::Ended { ended, .. } = engine.status(id) else { panic!("not ended") };
-    assert!(matches!(ended, Ended::Returned(_)), "{ended:?}");
+    assert_matches!(ended, Ended::Returned(_));
     assert_eq!(engine.call(keyed("f", "key", b"other")), Invoked::KeyReused);
 }
 
@@ -289,7 +290,7 @@ fn a_failed_call_is_started_again_at_most_64_times() {
 
     for restarts in 0..=64 {
         let outcome = engine.call(request());
-        assert!(matches!(&outcome, Invoked::Ended { ended: Ended::Failed(_), .. }), "{outcome:?}");
+        assert_matches!(&outcome, Invoked::Ended { ended: Ended::Failed(_), .. });
 
         let (reply, answer) = oneshot::channel();
         engine.carry_out(Command::Restart(request().id, reply));

@@ -1,6 +1,8 @@
 //! A call sees all that the log had when its request came. An engine does not always ask for the end of the
 //! log.
 
+use std::assert_matches;
+
 use halfmoon::App;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked};
 use halfmoon_wire::broken::assert_found;
@@ -80,7 +82,7 @@ fn such_a_call_misses_nothing_if_its_client_stops_waiting() {
     engine.carry_out(Command::Keep(id, reply));
     engine.rounds(20);
     engine.commit_all();
-    assert!(matches!(engine.answer(kept), Invoked::Accepted | Invoked::Running));
+    assert_matches!(engine.answer(kept), Invoked::Accepted | Invoked::Running);
     gate.open();
     assert_eq!(returned(&engine.answer(answer)), Some(&b"new"[..]));
 }

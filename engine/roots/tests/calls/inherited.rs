@@ -1,5 +1,7 @@
 //! Roots that an engine takes over from another one, and roots that another engine has at the same time.
 
+use std::assert_matches;
+
 use halfmoon::{App, Ctx, Function};
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_registry::manifest::Protocol;
@@ -69,7 +71,7 @@ fn a_root_is_taken_over_even_while_a_request_with_its_key_is_refused() {
     let right = keyed("f", "key", b"right");
     let id = right.id;
     assert_eq!(returned(&heir.call(right)), Some(&b"right"[..]));
-    assert!(matches!(heir.status(id), RootStatus::Ended { .. }));
+    assert_matches!(heir.status(id), RootStatus::Ended { .. });
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn an_engine_that_has_not_seen_the_end_of_the_log_takes_no_requests() {
     let gate = Gate::new_open();
     let pool = PoolConfig::for_cores(2);
     let mut engine = TestEngine::in_world(World::new(), app(&gate), pool, (ENGINE, INCARNATION));
-    assert!(matches!(engine.call(keyed("f", "key", b"in")), Invoked::Unavailable(_)));
+    assert_matches!(engine.call(keyed("f", "key", b"in")), Invoked::Unavailable(_));
     engine.catch_up();
     let outcome = engine.call(keyed("f", "key", b"in"));
     assert_eq!(outcome, Invoked::Unknown(vec![]), "nothing is deployed");

@@ -1,5 +1,6 @@
 //! A call means the same, whether its function is plain, waits, or is in a queue.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Result};
@@ -150,7 +151,7 @@ fn the_successes_among_several_calls_count_and_the_cancel_is_not_lost() {
         });
 
         engine.cancel(id);
-        assert!(matches!(engine.end_of(id), Ended::InDoubt(_)), "{kind:?}");
+        assert_matches!(engine.end_of(id), Ended::InDoubt(_), "{kind:?}");
         assert_eq!(
             (bank.requests(), engine.count_writes()),
             (paid.into(), paid.into()),
@@ -240,7 +241,7 @@ fn the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls() {
             app.function_with(kind.of(pay)).function_with(refund.function("refund")),
         );
         let id = engine.start();
-        assert!(matches!(engine.end_of(id), Ended::InDoubt(_)), "{kind:?}");
+        assert_matches!(engine.end_of(id), Ended::InDoubt(_), "{kind:?}");
         assert_eq!((provider.requests(), refund.requests()), (1, 3), "{kind:?}");
     }
 }

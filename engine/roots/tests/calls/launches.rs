@@ -1,6 +1,7 @@
 //! Roots that begin later, as children or by a schedule, and those that fail unnoticed or only wait their
 //! turn.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -127,7 +128,7 @@ fn the_end_of_a_child_is_kept_for_as_long_as_its_parent_sleeps() {
 fn a_cancelled_parent_cancels_its_child_and_waits_for_it() {
     let (mut engine, id) = with_family();
     engine.cancel(id);
-    assert!(matches!(engine.end_of(id), Ended::CancelledWith(_)));
+    assert_matches!(engine.end_of(id), Ended::CancelledWith(_));
     assert_eq!(engine.result("read", "1", b"")[..], b"undone"[..]);
     engine.until("an empty wait table", |engine| engine.wait_keys().is_empty());
 }
@@ -224,7 +225,7 @@ fn a_root_that_fails_unnoticed_is_listed_until_it_is_retried_or_cancelled() {
     });
     let mut engine = TestEngine::new(app_with(function));
     let (retried, cancelled) = (engine.start_at("1", 0), engine.start_at("2", 0));
-    assert!(matches!(engine.call(keyed("f", "awaited", b"")), Invoked::Ended { .. }));
+    assert_matches!(engine.call(keyed("f", "awaited", b"")), Invoked::Ended { .. });
     engine.until("both failures", |engine| engine.counted(|m| &m.failed_unnoticed) == 2);
     engine.trim_once_suspended();
 
@@ -233,7 +234,7 @@ fn a_root_that_fails_unnoticed_is_listed_until_it_is_retried_or_cancelled() {
     assert_eq!(engine.end_of(cancelled), Ended::Failed("no mark".to_owned()));
     let (reply, dismissed) = oneshot::channel();
     engine.carry_out(Command::Cancel(cancelled, reply));
-    assert!(matches!(engine.answer(dismissed), Cancelled::Ended(_)));
+    assert_matches!(engine.answer(dismissed), Cancelled::Ended(_));
     assert_eq!(engine.listed(State::Failed), [retried.to_string()]);
 
     engine.result("mark", "1", b"");

@@ -1,6 +1,7 @@
 //! What a root keeps while it sleeps, and what it passes on: names, its deployment, and its secrets. The
 //! simulator has releases among children and spawned roots.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -211,7 +212,7 @@ fn a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_no
     engine.set_secret("key", None);
     engine.trim();
     assert_eq!(engine.result("f", "1", b""), b"first");
-    assert!(matches!(engine.call(keyed("f", "2", b"")), Invoked::GaveUp { .. }));
+    assert_matches!(engine.call(keyed("f", "2", b"")), Invoked::GaveUp { .. });
 }
 
 /// An engine whose function makes a SQL step, and returns its id and those of the earlier ones.

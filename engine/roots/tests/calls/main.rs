@@ -68,6 +68,7 @@ mod webhooks;
 mod wide;
 mod workers;
 
+use std::assert_matches;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -585,7 +586,7 @@ impl TestEngine {
         let (reply, resumed) = oneshot::channel();
         self.carry_out(Command::Resume(id, choice, reply));
         let resumed = self.answer(resumed);
-        assert!(matches!(resumed, Resumed::Yes | Resumed::Uncompared), "{resumed:?}");
+        assert_matches!(resumed, Resumed::Yes | Resumed::Uncompared);
     }
 
     fn list(&mut self, filter: Filter) -> Listing {
@@ -641,11 +642,11 @@ fn unkeyed(function: &str, input: &[u8]) -> Invoke {
 }
 
 fn assert_cancelled(outcome: &Invoked) {
-    assert!(matches!(outcome, Invoked::Ended { ended: Ended::Cancelled, .. }), "{outcome:?}");
+    assert_matches!(outcome, Invoked::Ended { ended: Ended::Cancelled, .. });
 }
 
 fn assert_parked(outcome: &Invoked) {
-    assert!(matches!(outcome, Invoked::Parked { .. }), "{outcome:?}");
+    assert_matches!(outcome, Invoked::Parked { .. });
 }
 
 /// The result, if the function has returned one.

@@ -1,5 +1,6 @@
 //! Invocations that share a worker with one that keeps the thread, or is cancelled.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -90,7 +91,7 @@ fn async_calls_that_wait_too_long_for_something_else_are_blamed_at_once() {
     }
 
     for answer in answers {
-        assert!(matches!(engine.answer(answer), Invoked::GaveUp { .. }));
+        assert_matches!(engine.answer(answer), Invoked::GaveUp { .. });
     }
     assert_eq!(engine.counted(|m| &m.attempts_total), 2);
 }

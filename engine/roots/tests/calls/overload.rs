@@ -1,5 +1,6 @@
 //! More calls than an engine has memory, workers or time for.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{Function, Queue};
@@ -63,7 +64,7 @@ fn inputs_beyond_a_share_are_refused_and_an_heir_leaves_them_on_disk() {
     let (_taken, input) = (engine.leave_room_for(3), vec![7; BYTES]);
     let accepted = [0, 1, 2].map(|number| engine.begin(numbered("f", number, &input)));
     let refused = engine.call(Invoke { wait: Wait::Accepted, ..numbered("f", 3, &input) });
-    assert!(matches!(refused, Invoked::Overloaded(_)), "{refused:?}");
+    assert_matches!(refused, Invoked::Overloaded(_));
     assert!(engine.has_problem("refuses calls: the memory"));
     assert!(returned(&engine.call(numbered("mark", 0, &input))).is_some());
     engine.until("the Finish", |engine| engine.inner.unfinished_of_cluster() == 3);
@@ -89,7 +90,7 @@ fn a_refusal_does_not_hide_an_earlier_request_with_its_key() {
 
     let _taken = engine.leave_room_for(0);
     let answers = [0, 1].map(|number| engine.call(numbered("f", number, &input)));
-    assert!(matches!(answers, [Invoked::Unsure(_), Invoked::Overloaded(_)]), "{answers:?}");
+    assert_matches!(answers, [Invoked::Unsure(_), Invoked::Overloaded(_)]);
 }
 
 #[test]
@@ -101,7 +102,7 @@ fn results_count_until_they_are_read_and_those_without_room_are_kept_or_refused(
         let answers =
             [0, 1, 2].map(|number| engine.invoke(request(number))).map(|it| engine.answer(it));
         assert_eq!(answers.iter().filter_map(returned).count(), 2);
-        assert!(matches!(engine.call(request(3)), Invoked::Overloaded(_)));
+        assert_matches!(engine.call(request(3)), Invoked::Overloaded(_));
 
         let withheld = answers.iter().position(|answer| returned(answer).is_none()).unwrap();
         assert_eq!(answers[withheld] == Invoked::Running, has_key, "{:?}", answers[withheld]);
@@ -141,16 +142,16 @@ fn once_clients_give_up_late_ones_are_refused_and_new_ones_go_first() {
     engine.go_on_for(4 * SECOND);
     clients.truncate(1);
     engine.go_on_for(SECOND / 3);
-    assert!(matches!(clients[0].try_recv(), Ok(Invoked::Overloaded(_))));
+    assert_matches!(clients[0].try_recv(), Ok(Invoked::Overloaded(_)));
 
     let mut clients: Vec<_> =
         (10..30).map(|number| engine.invoke(numbered("f", number, b"x"))).collect();
-    assert!(matches!(clients[19].try_recv(), Ok(Invoked::Overloaded(_))));
+    assert_matches!(clients[19].try_recv(), Ok(Invoked::Overloaded(_)));
     assert!(engine.has_problem("f gets more calls than it can answer"));
     engine.rounds(10);
     first.open();
     assert_eq!(returned(&engine.answer(clients.remove(0))), Some(&b"1"[..]));
-    assert!(matches!(engine.end_of(numbered("f", 9, b"x").id), Ended::Returned(_)));
+    assert_matches!(engine.end_of(numbered("f", 9, b"x").id), Ended::Returned(_));
 }
 
 #[test]
@@ -174,7 +175,7 @@ fn clients_that_leave_just_before_their_turn_show_an_overload_too() {
     });
     engine.go_on_for(SECOND / 3);
     let mut clients: Vec<_> = (10..30).map(|number| engine.invoke(unkeyed(number))).collect();
-    assert!(matches!(clients[19].try_recv(), Ok(Invoked::Overloaded(_))));
+    assert_matches!(clients[19].try_recv(), Ok(Invoked::Overloaded(_)));
 }
 
 #[test]
@@ -246,10 +247,10 @@ fn timeouts_of_one_function_do_not_spread_the_calls_of_another_one_over_all_work
     for number in 1..=4 {
         engine.begin(numbered("render", number, b""));
         engine.until_at_gate(&provider.gate, number);
-        assert!(matches!(
+        assert_matches!(
             engine.call(numbered("f", number, b"in")),
             Invoked::GaveUp { .. } | Invoked::Parked { .. }
-        ));
+        );
     }
     engine.rounds(10);
     assert_eq!(engine.counted(|m| &m.workers_busy), 2);

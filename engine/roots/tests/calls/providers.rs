@@ -1,5 +1,6 @@
 //! Side effects whose provider fails or hangs: their limits, and those of callees.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -175,8 +176,9 @@ fn the_tries_of_a_callee_count_on_after_the_log_is_trimmed() {
         provider.requests() > 2 || matches!(engine.status(id), RootStatus::Ended { .. })
     });
     assert_eq!(provider.requests(), 2);
-    assert!(
-        matches!(engine.end_of(id), Ended::InDoubt(error) if error.starts_with("pay: charge is given up"))
+    assert_matches!(
+        engine.end_of(id),
+        Ended::InDoubt(error) if error.starts_with("pay: charge is given up")
     );
 }
 
@@ -235,7 +237,7 @@ fn a_cancel_ends_a_side_effect_that_is_late() {
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
     engine.cancel(id);
-    assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
+    assert_matches!(engine.end_of(id), Ended::InDoubt(_));
     assert_eq!(provider.requests(), 1);
     provider.gate.open();
 }
@@ -283,7 +285,7 @@ fn the_limits_of_a_call_hold_for_a_side_effect_that_directly_follows_another() {
     });
     let mut engine = TestEngine::new(app_with(calling_pay(tries(1))).function_with(pay));
     let id = engine.start();
-    assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
+    assert_matches!(engine.end_of(id), Ended::InDoubt(_));
     assert_eq!(provider.requests(), 1);
 }
 
@@ -366,7 +368,7 @@ fn a_callee_gives_up_at_the_limit_of_its_call() {
     let app = app_with(calling_pay(tries(1))).function_with(provider.function("pay"));
     let mut engine = TestEngine::new(app);
     let id = engine.start();
-    assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
+    assert_matches!(engine.end_of(id), Ended::InDoubt(_));
 }
 
 #[test]

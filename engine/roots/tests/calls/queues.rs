@@ -1,5 +1,6 @@
 //! Functions in queues. An input such as `["a",1]` has a key, and a number by which the test knows its call.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -295,7 +296,7 @@ fn a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check() {
     let call = engine.hold_append(|engine| engine.invoke(request("a", 1)));
     let release = engine.hold_append(|engine| engine.begin_release(&app(KEYED)));
     engine.let_appends_in();
-    assert!(matches!(engine.answer(release), Err(NotDone::Refused(_))));
+    assert_matches!(engine.answer(release), Err(NotDone::Refused(_)));
     assert!(returned(&engine.answer(call)).is_some());
 }
 

@@ -1,5 +1,6 @@
 //! Calls that are cancelled while their provider is away, and their undo calls.
 
+use std::assert_matches;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -62,7 +63,7 @@ fn a_side_effect_that_runs_may_end_and_the_next_one_with_limits_is_not_begun() {
     let function = Function::new("f", move |ctx, _| {
         providers.0.charge(ctx)?;
         let told = providers.1.charge(ctx.limit_next(tries(3)));
-        assert!(matches!(told, Err(Error::Cancelled)));
+        assert_matches!(told, Err(Error::Cancelled));
         // It is told only once.
         ctx.sleep(Duration::from_secs(2)).map(|()| b"cleaned up".to_vec())
     });
@@ -137,7 +138,7 @@ fn an_undo_call_that_fails_is_listed_and_can_be_started_again() {
     is_mended.store(true, Ordering::Relaxed);
     let (reply, restarted) = oneshot::channel();
     engine.carry_out(Command::Restart(listed.id.parse().unwrap(), reply));
-    assert!(matches!(engine.answer(restarted), Restarted::Started(_)));
+    assert_matches!(engine.answer(restarted), Restarted::Started(_));
     engine.until_listed(0);
     assert_eq!(provider.requests(), 1);
 }
@@ -165,7 +166,7 @@ fn a_cancel_ends_the_join_of_several_children() {
 fn a_function_is_not_told_again_after_a_failure_has_suspended_it() {
     let provider = Provider::refusing(1);
     let function = Function::new("f", move |ctx, _| {
-        assert!(matches!(ctx.sleep(HOUR), Err(Error::Cancelled)));
+        assert_matches!(ctx.sleep(HOUR), Err(Error::Cancelled));
         let slowly = |_| Error::retry_after(Duration::from_secs(2), "away");
         ctx.try_side_effect(|| provider.send().map_err(slowly))?;
         ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
@@ -217,7 +218,7 @@ fn a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect() {
     let sending = provider.clone();
     let function = Function::new("f", move |ctx, input| {
         if input == b"in" {
-            assert!(matches!(ctx.sleep(HOUR), Err(Error::Cancelled)));
+            assert_matches!(ctx.sleep(HOUR), Err(Error::Cancelled));
             return Err(Error::next_round("second"));
         }
         sending.charge(ctx.limit_next(tries(1).timeout(HOUR)))

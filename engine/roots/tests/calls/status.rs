@@ -1,5 +1,7 @@
 //! The status of roots that an engine does not run.
 
+use std::assert_matches;
+
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Command, RootStatus};
@@ -14,7 +16,7 @@ fn an_engine_that_has_not_seen_the_end_of_the_log_does_not_say_that_a_root_is_un
     let (app, pool) = (app(&Gate::default()), PoolConfig::for_cores(2));
     let mut engine = TestEngine::in_world(World::new(), app, pool, (ENGINE, INCARNATION));
     let status = engine.status(keyed("f", "key", b"in").id);
-    assert!(matches!(status, RootStatus::Unavailable(_)), "{status:?}");
+    assert_matches!(status, RootStatus::Unavailable(_));
 }
 
 #[test]
@@ -30,5 +32,5 @@ fn an_engine_that_lags_does_not_say_that_a_root_is_unknown() {
     engine.rounds(20);
     engine.commit_all();
     let status = engine.answer(answer);
-    assert!(matches!(status, RootStatus::Elsewhere { engine: NodeId(4), .. }), "{status:?}");
+    assert_matches!(status, RootStatus::Elsewhere { engine: NodeId(4), .. });
 }

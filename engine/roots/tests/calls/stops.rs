@@ -1,5 +1,6 @@
 //! The answers to clients that wait while the engine is stopped.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::thread;
 
@@ -55,7 +56,7 @@ fn a_draining_engine_ends_running_roots_and_refuses_those_that_wait() {
     let outcome = engine.answer(waiting);
     let Invoked::Unavailable(why) = &outcome else { panic!("{outcome:?}") };
     assert!(why.contains("no effect"), "{why}");
-    assert!(matches!(engine.call(keyed("f", "late", b"")), Invoked::Unavailable(_)));
+    assert_matches!(engine.call(keyed("f", "late", b"")), Invoked::Unavailable(_));
 
     gate.open();
     assert_eq!(returned(&engine.answer(running)), Some(&b"callee"[..]));
@@ -78,7 +79,7 @@ fn clients_that_still_wait_at_the_end_learn_whether_their_call_may_have_had_effe
     let outcome = engine.answer(with_effect);
     let Invoked::Unsure(why) = &outcome else { panic!("{outcome:?}") };
     assert!(why.contains("goes on"), "{why}");
-    assert!(matches!(engine.answer(with_reused_key), Invoked::Unavailable(_)));
+    assert_matches!(engine.answer(with_reused_key), Invoked::Unavailable(_));
     gate.open();
 }
 
@@ -92,7 +93,7 @@ fn a_client_is_answered_even_if_its_root_is_dropped() {
     // This drops the root while its client still waits.
     engine.inner.executor().clear();
     drop(engine);
-    assert!(matches!(answer.try_recv(), Ok(Invoked::Unsure(_))));
+    assert_matches!(answer.try_recv(), Ok(Invoked::Unsure(_)));
     gate.open();
 }
 
@@ -120,7 +121,7 @@ fn commands_that_come_while_the_queue_closes_are_all_answered() {
         for thread in gateway_threads {
             for answer in thread.join().unwrap() {
                 let outcome = answer.blocking_recv().unwrap();
-                assert!(matches!(&outcome, Invoked::Unavailable(why) if why.contains("not begun")));
+                assert_matches!(&outcome, Invoked::Unavailable(why) if why.contains("not begun"));
             }
         }
     }

@@ -1,5 +1,6 @@
 //! Roots that are suspended: at a wait, after failed attempts, or because they hold a log that fills up.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
@@ -113,7 +114,7 @@ fn a_root_waits_for_its_promise_without_the_log_and_without_its_engine() {
     let caller = engine.invoke(keyed("f", "key", b"in"));
     assert_eq!(engine.resolve("t", b"paid"), Resolved::NotWatched);
     let resolved = engine.resolve("promises", b"paid");
-    assert!(matches!(resolved, Resolved::Yes { .. }), "{resolved:?}");
+    assert_matches!(resolved, Resolved::Yes { .. });
     assert_eq!(engine.resolve("promises", b"paid"), resolved);
     assert_eq!(engine.resolve("promises", b"declined"), Resolved::Otherwise);
 
@@ -143,7 +144,7 @@ fn a_cancelled_sleeper_undoes_its_work_unless_it_is_forced() {
         let (reply, answer) = oneshot::channel();
         let cancel = if is_forced { Command::ForceCancel } else { Command::Cancel };
         engine.carry_out(cancel(id, reply));
-        assert!(matches!(engine.answer(answer), Cancelled::Asked(_)));
+        assert_matches!(engine.answer(answer), Cancelled::Asked(_));
 
         assert_eq!(engine.end_of(id) == Ended::Cancelled, is_forced);
         assert_eq!(engine.count_writes(), usize::from(!is_forced));
@@ -161,7 +162,7 @@ fn a_sleep_ends_by_the_clock_of_the_sequencer() {
     let mut engine = engine.replaced_by(HEIR);
     engine.world.log.borrow_mut().clock_ns += u64::try_from(day.as_nanos()).unwrap() / 2;
     engine.renew_lease();
-    assert!(matches!(engine.status(id), RootStatus::Waiting { next_in_ms: Some(_), .. }));
+    assert_matches!(engine.status(id), RootStatus::Waiting { next_in_ms: Some(_), .. });
 
     engine.world.log.borrow_mut().clock_ns += u64::try_from(day.as_nanos()).unwrap() / 2;
     assert_eq!(engine.end_of(id), Ended::Returned(Vec::new().into()));
@@ -232,7 +233,7 @@ fn the_failures_of_a_root_count_on_after_a_restart() {
     engine.trim_once_suspended();
 
     let mut engine = engine.replaced_by(HEIR);
-    assert!(matches!(engine.status(id), RootStatus::Retrying(_)));
+    assert_matches!(engine.status(id), RootStatus::Retrying(_));
     engine.until("the limit", |engine| matches!(engine.status(id), RootStatus::Parked { .. }));
     assert_eq!(runs.load(Ordering::Relaxed), 11);
 }

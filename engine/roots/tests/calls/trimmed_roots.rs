@@ -1,5 +1,6 @@
 //! Roots, and requests that name them, after the log was trimmed.
 
+use std::assert_matches;
 use std::sync::{Arc, Mutex};
 
 use halfmoon::{App, Error, Function, Table};
@@ -131,10 +132,7 @@ fn a_retry_does_not_answer_for_a_later_call_with_the_same_key() {
         for _ in 0..2 {
             assert!(has_failed(&engine.call(new.clone())));
             let status = engine.status(new.id);
-            assert!(
-                matches!(status, RootStatus::Ended { ended: Ended::Failed(_), .. }),
-                "{status:?}"
-            );
+            assert_matches!(status, RootStatus::Ended { ended: Ended::Failed(_), .. });
             engine.trim();
         }
 
@@ -193,7 +191,7 @@ fn an_engine_does_not_show_its_own_call_once_another_engine_runs_a_later_one_wit
     }
 
     let status = engine.status(id);
-    assert!(matches!(status, RootStatus::Elsewhere { engine: NodeId(99), .. }), "{status:?}");
+    assert_matches!(status, RootStatus::Elsewhere { engine: NodeId(99), .. });
     assert_eq!(engine.list(failed()).listed.len(), 0);
 }
 
@@ -303,7 +301,7 @@ fn a_retried_invocation_is_resumed_and_cancelled_by_its_first_id() {
         function.set(Behaviour::AskForRetry);
         engine.retry(id);
         engine.until("the parked root", |engine| engine.counted(|m| &m.roots_parked_total) == 1);
-        assert!(matches!(engine.status(id), RootStatus::Parked { .. }));
+        assert_matches!(engine.status(id), RootStatus::Parked { .. });
 
         function.set(Behaviour::Return);
         if is_resumed {

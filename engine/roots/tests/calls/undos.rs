@@ -1,6 +1,7 @@
 //! A cancel of a function that does not wait. It makes the undo calls that are noted. Without any, it ends
 //! the call at once.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::testing::{self, FakeError};
@@ -62,7 +63,7 @@ fn a_parked_call_makes_its_undo_calls_on_both_engines() {
 
         let (provider, refunds) = (Provider::away(), Gate::new_open());
         let mut engine = testing::harness(&app(*body, &provider, &refunds)).unwrap();
-        assert!(matches!(engine.start("f", b""), Err(FakeError::Parked { .. })), "{name}");
+        assert_matches!(engine.start("f", b""), Err(FakeError::Parked { .. }), "{name}");
         engine.cancel(1).unwrap();
         assert!(engine.result(1).is_some(), "{name}");
         assert_eq!((refunds.arrived(), provider.requests()), (*expected, requests), "{name}");

@@ -1,5 +1,6 @@
 //! Workers that do not answer, and workers that are not needed any more.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::{App, Function};
@@ -101,7 +102,7 @@ fn a_root_that_hangs_after_a_write_is_parked_and_goes_on_when_it_is_resumed() {
     let outcome = engine.call(request);
     let Invoked::Parked { error } = &outcome else { panic!("{outcome:?}") };
     assert!(error.contains("did not end within 3000 ms"), "{error}");
-    assert!(matches!(engine.status(id), RootStatus::Parked { attempts: 3, .. }));
+    assert_matches!(engine.status(id), RootStatus::Parked { attempts: 3, .. });
     assert_eq!(engine.counted(|m| &m.parked), 1);
 
     gate.open();

@@ -2,6 +2,8 @@
 
 mod model;
 
+use std::assert_matches;
+
 use halfmoon_channel::limits::THREADS_MAX;
 use halfmoon_host::NextVersion;
 
@@ -255,7 +257,7 @@ fn an_idle_worker_of_another_binary_makes_room() {
 
     leave(&mut pool, busy.pop().unwrap());
     pool.request(Ticket(900), request(99, 0)).unwrap();
-    assert!(matches!(take_actions(&mut pool)[..], [Action::Stop(_)]));
+    assert_matches!(take_actions(&mut pool)[..], [Action::Stop(_)]);
 }
 
 #[test]
@@ -284,7 +286,7 @@ fn surplus_workers_are_stopped_when_they_have_been_idle_for_long() {
     pool.tick(CONFIG.idle_for - Duration::from_secs(1));
     assert!(take_actions(&mut pool).is_empty());
     pool.tick(CONFIG.idle_for);
-    assert!(matches!(take_actions(&mut pool)[..], [Action::Stop(_)]), "one of two is surplus");
+    assert_matches!(take_actions(&mut pool)[..], [Action::Stop(_)], "one of two is surplus");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The spawner thread with real processes. Most workers are shell scripts.
 
+use std::assert_matches;
 use std::fs;
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -159,11 +160,11 @@ fn a_binary_that_is_not_here_or_is_no_program_does_not_start() {
     let fixture = Fixture::new();
     let version = Version::of(b"no program");
     fixture.spawn(1, version);
-    assert!(matches!(fixture.next_event(), Event::NoBinary(WorkerId(1))));
+    assert_matches!(fixture.next_event(), Event::NoBinary(WorkerId(1)));
 
     fixture.binaries.store(version, b"no program").unwrap();
     fixture.spawn(1, version);
-    assert!(matches!(fixture.next_event(), Event::NotStarted { .. }));
+    assert_matches!(fixture.next_event(), Event::NotStarted { .. });
 }
 
 #[test]
@@ -257,7 +258,7 @@ fn memory_that_forked_processes_share_counts_once() {
 
     crate::descendants::kill_group(pid);
     worker.wait().unwrap();
-    assert!(matches!(excesses, [Some(_), None]), "{excesses:?}");
+    assert_matches!(excesses, [Some(_), None]);
 }
 
 #[test]
@@ -266,7 +267,7 @@ fn a_descendant_without_group_and_mark_is_found_and_ends_with_its_worker() {
     let descendant = fixture.spawn_parent("setsid env -i");
     fixture.started();
     fixture.spawner.look_for_descendants(WorkerId(1), Duration::from_mins(10), Duration::ZERO);
-    assert!(matches!(fixture.next_event(), Event::HasDescendant(WorkerId(1))));
+    assert_matches!(fixture.next_event(), Event::HasDescendant(WorkerId(1)));
 
     fixture.let_parent_end();
     fixture.exited(1);
@@ -292,7 +293,7 @@ fn a_worker_is_reported_as_outdated_when_an_opened_file_is_replaced() {
 
     fs::write(&new_key, "new").unwrap();
     fs::rename(new_key, key).unwrap();
-    assert!(matches!(fixture.next_event(), Event::Outdated(WorkerId(1))));
+    assert_matches!(fixture.next_event(), Event::Outdated(WorkerId(1)));
 }
 
 #[test]
@@ -321,5 +322,5 @@ fn a_kill_is_for_memory_only_if_the_kernel_has_counted_one_since_the_start() {
     kill(1, 3);
     assert!(fixture.exited(1).contains("SIGKILL"));
     kill(2, 4);
-    assert!(matches!(fixture.next_event(), Event::KilledForMemory { id: WorkerId(2), .. }));
+    assert_matches!(fixture.next_event(), Event::KilledForMemory { id: WorkerId(2), .. });
 }

@@ -420,6 +420,8 @@ fn log(level: Level, author: &Author, text: &str, label: &Label) {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use halfmoon_channel::Operation as Ask;
     use halfmoon_channel::{ChannelConfig, Data, Doorbell, Incoming, Invoke, WorkerSide};
     use halfmoon_host::Invocation;
@@ -490,7 +492,7 @@ mod tests {
             }
             assert_eq!(process.channel.unanswered(), 0);
             for asked in asked {
-                assert!(matches!(worker.receive(), Ok(Incoming::Reply { id, .. }) if id == asked));
+                assert_matches!(worker.receive(), Ok(Incoming::Reply { id, .. }) if id == asked);
             }
         }
     }

@@ -1,6 +1,7 @@
 //! `call_with_crashes` passes functions that are deterministic, and finds those that are not.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ fn a_deterministic_call_passes_and_has_its_effects_once() {
 fn a_value_from_outside_a_side_effect_is_found() {
     let mut engine = engine(|ctx| ctx.write("t", "k", [fresh()]).map(|()| Vec::new()));
     let error = engine.call_with_crashes("f", b"").unwrap_err();
-    assert!(matches!(error, FakeError::OtherOutcome { .. }), "{error}");
+    assert_matches!(error, FakeError::OtherOutcome { .. }, "{error}");
     assert!(error.to_string().contains("key \"k\" of table t"), "{error}");
 }
 

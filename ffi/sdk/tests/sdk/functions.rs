@@ -1,6 +1,7 @@
 //! Tests of functions with an engine in memory.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -88,7 +89,7 @@ fn wherever_an_attempt_is_interrupted_the_result_and_the_effects_are_the_same() 
     let mut uninterrupted = harness(&app_with(workflow)).unwrap();
     let expected = uninterrupted.invoke("f", b"in").unwrap();
     let attempts = uninterrupted.attempts();
-    assert!(matches!(&expected, Ended::Returned(text) if text.starts_with(b"one+two made ")));
+    assert_matches!(&expected, Ended::Returned(text) if text.starts_with(b"one+two made "));
 
     for index in 0.. {
         let mut engine = harness(&app_with(workflow)).unwrap();
@@ -275,7 +276,7 @@ fn a_function_is_attempted_again_after_a_panic_but_not_after_an_error() {
     assert_eq!(engine.invoke("f", b"callee").unwrap(), Ended::Failed(b"fail: no".to_vec()));
     assert_eq!(engine.invoke("f", b"panic").unwrap(), returned(b"second"));
     let parked = harness(&app_with(|_, _| panic!("always"))).unwrap().invoke("f", b"").unwrap_err();
-    assert!(matches!(&parked, FakeError::Parked { text, .. } if text == "panic: always"));
+    assert_matches!(&parked, FakeError::Parked { text, .. } if text == "panic: always");
 }
 
 #[test]
@@ -307,7 +308,7 @@ fn after_a_side_effect_has_failed_the_attempt_is_over_even_if_the_function_ignor
         });
         // Another attempt would not take this branch, so what is done in it must not count.
         if paid.is_err() {
-            assert!(matches!(ctx.write("t", "failed", "yes"), Err(Error::Retry { .. })));
+            assert_matches!(ctx.write("t", "failed", "yes"), Err(Error::Retry { .. }));
             return Ok(b"swallowed".to_vec());
         }
         Ok(paid?.to_vec())
@@ -394,9 +395,9 @@ fn a_function_can_begin_more_calls_than_may_be_unanswered() {
 fn an_unknown_table_is_refused_and_the_function_may_go_on() {
     let app = app_with(|ctx, _| {
         let read = ctx.read("nowhere", "k").unwrap_err();
-        assert!(matches!(read, Error::Refused { code: Refusal::UnknownTable, .. }));
+        assert_matches!(read, Error::Refused { code: Refusal::UnknownTable, .. });
         let in_body = ctx.transaction(|txn| txn.write("nowhere", "k", "v")).unwrap_err();
-        assert!(matches!(in_body, Error::Refused { code: Refusal::UnknownTable, .. }));
+        assert_matches!(in_body, Error::Refused { code: Refusal::UnknownTable, .. });
         Ok(b"went on".to_vec())
     });
     assert_eq!(harness(&app).unwrap().invoke("f", b"").unwrap(), returned(b"went on"));
@@ -412,14 +413,14 @@ fn the_test_engine_finds_a_function_whose_attempts_do_different_operations() {
     let mut engine = harness(&app).unwrap();
     engine.interrupt_at(1);
     let error = engine.invoke("f", b"").unwrap_err();
-    assert!(matches!(error, FakeError::NotDeterministic { index: 0, .. }));
+    assert_matches!(error, FakeError::NotDeterministic { index: 0, .. });
 }
 
 #[test]
 fn a_key_or_value_over_its_limit_is_refused_and_the_function_may_go_on() {
     let app = app_with(|ctx, _| {
         let error = ctx.read("t", vec![0; 2000]).unwrap_err();
-        assert!(matches!(error, Error::TooLong(_)));
+        assert_matches!(error, Error::TooLong(_));
         ctx.write("t", "k", vec![0; VALUE_MAX_BYTES + 1]).unwrap_err();
         ctx.read("t", "k")?;
         Ok(b"ok".to_vec())
@@ -467,7 +468,7 @@ fn an_update_in_json_counts_once_and_leaves_a_value_of_another_type_alone() {
         assert_eq!(engine.object("t", b"k"), Some(&b"2"[..]));
 
         engine.set_object("t", b"k", b"two");
-        assert!(matches!(engine.invoke(function, b"").unwrap(), Ended::Failed(_)));
+        assert_matches!(engine.invoke(function, b"").unwrap(), Ended::Failed(_));
         assert_eq!(engine.object("t", b"k"), Some(&b"two"[..]));
     }
 }

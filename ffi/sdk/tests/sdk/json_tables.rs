@@ -1,5 +1,7 @@
 //! Tests of tables whose values have a type.
 
+use std::assert_matches;
+
 use halfmoon::testing::{Ended, FakeError, harness};
 use halfmoon::{App, AsyncCtx, Ctx, Function, JsonTable, Result, Table, json, json_async};
 
@@ -42,14 +44,8 @@ fn a_value_of_another_type_is_named_and_is_not_the_result_of_the_call() {
 
     for function in ["blocking", "async"] {
         let error = engine.invoke(function, br#""a""#).unwrap_err();
-        assert!(
-            matches!(&error, FakeError::Parked { text, .. } if text.contains(place)),
-            "{error:?}"
-        );
+        assert_matches!(&error, FakeError::Parked { text, .. } if text.contains(place));
     }
     let ended = engine.invoke("untyped", br#""a""#).unwrap();
-    assert!(
-        matches!(&ended, Ended::Failed(text) if String::from_utf8_lossy(text).contains(place)),
-        "{ended:?}"
-    );
+    assert_matches!(&ended, Ended::Failed(text) if String::from_utf8_lossy(text).contains(place));
 }

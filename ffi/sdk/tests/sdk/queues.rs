@@ -3,6 +3,7 @@
 //! An input such as `["a",1]` has a key, and a number by which the notes name its call.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -191,8 +192,8 @@ fn a_parked_call_holds_up_its_key_until_it_is_cancelled() {
     let stuck = Function::new("stuck", |ctx, _| ctx.sleep(HOUR).and(Err(Error::retry("away"))));
     let mut engine = engine([stuck.waits().queue(KEYED), quick().queue(KEYED)]);
     let parked = start(&mut engine, "stuck", "a", 1);
-    assert!(matches!(engine.advance(2 * HOUR), Err(FakeError::Parked { .. })));
-    assert!(matches!(engine.invoke("quick", &input("a", 2)), Err(FakeError::Waits)));
+    assert_matches!(engine.advance(2 * HOUR), Err(FakeError::Parked { .. }));
+    assert_matches!(engine.invoke("quick", &input("a", 2)), Err(FakeError::Waits));
 
     engine.cancel(parked).unwrap();
     assert_eq!((engine.result(parked), notes(&engine)), (Some(&cancelled()), "+2"));
@@ -282,7 +283,7 @@ fn a_rate_counts_the_retries_of_a_callee() {
 fn a_call_is_parked_although_a_rate_spreads_its_attempts() {
     let (flaky, sent) = flaky(u32::MAX);
     let error = engine([flaky.queue(HOURLY)]).invoke("flaky", &input("a", 1)).unwrap_err();
-    assert!(matches!(error, FakeError::Parked { attempts, .. } if attempts == sent()), "{error}");
+    assert_matches!(error, FakeError::Parked { attempts, .. } if attempts == sent(), "{error}");
 }
 
 #[test]
@@ -335,9 +336,7 @@ fn an_input_without_its_key_is_refused() {
     let mut engine = engine([quick().queue(KEYED), spawns, calls.waits()]);
 
     let why = "quick is in the queue q, and the input has no key at /0";
-    assert!(
-        matches!(engine.start("quick", b"[]"), Err(FakeError::BadRequest(text)) if text == why)
-    );
+    assert_matches!(engine.start("quick", b"[]"), Err(FakeError::BadRequest(text)) if text == why);
     for function in ["spawns", "calls"] {
         assert_eq!(result_of(&mut engine, function, b""), why);
     }

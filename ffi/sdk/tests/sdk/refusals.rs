@@ -2,6 +2,7 @@
 //! request, and declarations by hand. `engine/roots/tests/calls/refusals.rs` compares it with a real engine.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+use std::assert_matches;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ fn a_woken_function_must_repeat_what_it_has_done_before_its_wait() {
             move |ctx| if has_run.swap(true, Ordering::Relaxed) { Ok(()) } else { ctx.sleep(HOUR) },
         );
     let error = harness(&app).unwrap().invoke("f", b"").unwrap_err();
-    assert!(matches!(error, FakeError::NotDeterministic { index: 0, .. }), "{error}");
+    assert_matches!(error, FakeError::NotDeterministic { index: 0, .. }, "{error}");
 }
 
 #[test]

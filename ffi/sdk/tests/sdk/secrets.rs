@@ -1,5 +1,7 @@
 //! Tests of secrets.
 
+use std::assert_matches;
+
 use halfmoon::testing::{Ended, FakeError, harness};
 use halfmoon::{App, Ctx, Result};
 
@@ -14,7 +16,7 @@ fn careless(ctx: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
 fn a_call_does_nothing_until_its_secret_is_set_and_gets_the_latest_value() {
     let mut engine = harness(&App::new().table("notes").function("careless", careless)).unwrap();
     let parked = engine.invoke("careless", b"").unwrap_err();
-    assert!(matches!(&parked, FakeError::Parked { text, .. } if text.contains("key is not set")));
+    assert_matches!(&parked, FakeError::Parked { text, .. } if text.contains("key is not set"));
     assert_eq!(engine.object("notes", b"debug"), None);
 
     for value in ["first", "second"] {

@@ -1,5 +1,6 @@
 //! Tests of functions and tables with types. Doctests show what does not compile.
 
+use std::assert_matches;
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -63,7 +64,7 @@ fn types_reach_through_fan_outs_promises_and_undo_calls() {
     for function in [ORDER.declare(order), ORDER.declare_async(order_async)] {
         let mut engine = engine_with(function.waits());
         let unpaid = engine.call_with_crashes(ORDER, "a");
-        assert!(matches!(unpaid, Err(CallError::Failed(why)) if why == "not paid"));
+        assert_matches!(unpaid, Err(CallError::Failed(why)) if why == "not paid");
         assert_eq!(engine.get(STOCK, "tea").unwrap(), Some(9));
 
         let call = engine.start(ORDER, "b").unwrap();
@@ -109,8 +110,9 @@ fn a_key_that_is_not_text_is_named_and_is_not_the_result_of_the_call() {
     let mut engine = engine_with(ORDER.declare(order).waits());
     engine.set_object(STOCK.name(), b"a\xff", b"1");
     let ended = engine.call(ORDER, "a");
-    assert!(
-        matches!(ended, Err(CallError::Engine(FakeError::Parked { text, .. })) if text.contains(r"a\xff"))
+    assert_matches!(
+        ended,
+        Err(CallError::Engine(FakeError::Parked { text, .. })) if text.contains(r"a\xff")
     );
 }
 
@@ -143,9 +145,9 @@ fn a_scheduled_function_gets_its_time_or_is_refused_at_once() {
     let without_input = TEST.declare(|_, ()| Ok(String::new()));
 
     assert_eq!(run(daily(echo.clone()), time), Ended::Returned(format!("{time:?}").into()));
-    assert!(matches!(run(echo, time), Ended::Failed(_)));
-    assert!(matches!(run(daily(without_input.clone()), time), Ended::Returned(_)));
-    assert!(matches!(run(without_input, "{}"), Ended::Returned(_)));
+    assert_matches!(run(echo, time), Ended::Failed(_));
+    assert_matches!(run(daily(without_input.clone()), time), Ended::Returned(_));
+    assert_matches!(run(without_input, "{}"), Ended::Returned(_));
 
     let app = App::new().function_with(daily(ADD.declare(add)));
     assert_eq!(app.check(), Err(AppError::Schedule("add".to_owned())));

@@ -1,5 +1,6 @@
 //! Tests of functions that wait, with an engine in memory and its virtual clock.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use halfmoon::testing::{Ended, FakeEngine, FakeError, harness};
@@ -55,11 +56,11 @@ fn an_order_reminds_once_and_ends_with_the_first_value_of_its_promise() {
 #[test]
 fn a_cancelled_order_is_undone_from_its_last_step_on() {
     let mut engine = engine_with(Function::new("f", order)).unwrap();
-    assert!(matches!(engine.invoke("f", b""), Err(FakeError::Waits)));
+    assert_matches!(engine.invoke("f", b""), Err(FakeError::Waits));
 
     let call = engine.start("f", b"").unwrap();
     engine.cancel(call).unwrap();
-    assert!(matches!(engine.result(call), Some(Ended::Failed(_))));
+    assert_matches!(engine.result(call), Some(Ended::Failed(_)));
     assert_eq!(engine.object("t", b"notes"), Some(&b"r21"[..]));
 }
 
@@ -194,7 +195,7 @@ fn a_loop_without_an_end_is_refused_and_holds_up_no_later_call() {
         let app = app.function("echo", |_: &mut Ctx, input: &[u8]| Ok(input.to_vec()));
         let mut engine = harness(&app).unwrap();
         let ended = engine.invoke("loop", b"");
-        assert!(matches!(ended, Err(FakeError::Endless)), "{ended:?}");
+        assert_matches!(ended, Err(FakeError::Endless));
         assert_eq!(engine.invoke("echo", b"a").unwrap(), Ended::Returned(b"a".to_vec()));
     }
 }

@@ -2,6 +2,8 @@
 
 mod model;
 
+use std::assert_matches;
+
 use halfmoon_wire::{Message, Records, append_views};
 
 use super::*;
@@ -179,7 +181,7 @@ fn an_evicted_incarnation_can_append_nothing_but_a_later_one_can() {
         assert_eq!(machine.append(&older), Verdict::Refused(Refusal::Evicted));
         assert_eq!(machine.order.incarnations(), [(NodeId(8), Incarnation(1))]);
         let newer = Request { incarnation: INCARNATION.0 + 1, ..request(1, &[], &[5]) };
-        assert!(matches!(machine.append(&newer), Verdict::Ordered(_)));
+        assert_matches!(machine.append(&newer), Verdict::Ordered(_));
     }
 }
 
@@ -192,7 +194,7 @@ fn appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved() 
 
     let root_gone = Verdict::Refused(Refusal::RootGone { safe_point: SeqNum(6) });
     let from_old_root = |local| Request { horizon: SeqNum(5), ..request(local, &[], &[5]) };
-    assert!(matches!(machine.append(&from_old_root(10)), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&from_old_root(10)), Verdict::Ordered(_));
 
     let record = machine.order.move_safe_point(0, point(6, 0), &mut machine.window).unwrap();
     let again = machine.order.move_safe_point(0, point(6, 0), &mut machine.window);
@@ -208,11 +210,11 @@ fn appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved() 
     let old_condition = request(12, &[nothing_after(7, 5)], &[5]);
     let from_root = Request { horizon: SeqNum(6), ..old_condition.clone() };
     assert_eq!(machine.append(&from_root), root_gone);
-    assert!(matches!(machine.append(&old_condition), Verdict::Ordered(_)), "it has no root");
+    assert_matches!(machine.append(&old_condition), Verdict::Ordered(_), "it has no root");
 
     let new_condition = request(13, &[nothing_after(7, 6)], &[5]);
     let from_root = Request { horizon: SeqNum(6), ..new_condition };
-    assert!(matches!(machine.append(&from_root), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&from_root), Verdict::Ordered(_));
 }
 
 #[test]
@@ -232,7 +234,7 @@ fn a_new_epoch_refuses_roots_below_the_safe_point_that_is_in_the_log() {
     assert_eq!(next_epoch.append(&from_old_root), root_gone);
 
     let from_new_root = Request { horizon: SeqNum(6), ..request(10, &[], &[5]) };
-    assert!(matches!(next_epoch.append(&from_new_root), Verdict::Ordered(_)));
+    assert_matches!(next_epoch.append(&from_new_root), Verdict::Ordered(_));
 }
 
 #[test]
@@ -252,7 +254,7 @@ fn places_in_a_tag_are_the_same_for_a_machine_that_has_only_the_trimmed_log() {
         let taken = machine.append(&request(10, &[length(5, 8)], &[5]));
         assert_eq!(taken, conflict(0, 10));
         let free = machine.append(&request(10, &[length(5, 9)], &[5]));
-        assert!(matches!(free, Verdict::Ordered(_)));
+        assert_matches!(free, Verdict::Ordered(_));
         let trimmed = machine.append(&request(11, &[length(5, 1)], &[5]));
         assert_eq!(trimmed, Verdict::Refused(Refusal::RootGone { safe_point: SeqNum(7) }));
     }
@@ -264,7 +266,7 @@ fn a_wide_record_may_take_a_sixteenth_of_the_places() {
     machine.order.limit_places(1600);
     let tags = Vec::from_iter(1..=101);
     assert_eq!(machine.append(&request(1, &[], &tags)), Verdict::Refused(Refusal::Invalid));
-    assert!(matches!(machine.append(&request(2, &[], &tags[1..])), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&request(2, &[], &tags[1..])), Verdict::Ordered(_));
 }
 
 #[test]
@@ -314,7 +316,7 @@ fn an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed() {
     let later = Incarnation(INCARNATION.0 + 1);
     assert!(next_epoch.order.admit(ENGINE, later, evicted_at));
     let append = Request { incarnation: later.0, ..append };
-    assert!(matches!(next_epoch.append(&append), Verdict::Ordered(_)));
+    assert_matches!(next_epoch.append(&append), Verdict::Ordered(_));
 }
 
 #[test]
@@ -397,21 +399,21 @@ fn an_append_is_refused_while_the_window_is_full_and_ordered_later() {
     assert_eq!(send(&mut machine, local), Verdict::Refused(Refusal::Overloaded));
 
     machine.window.release(machine.order.tail());
-    assert!(matches!(send(&mut machine, local), Verdict::Ordered(_)));
+    assert_matches!(send(&mut machine, local), Verdict::Ordered(_));
 }
 
 #[test]
 fn when_no_place_is_left_only_appends_without_tags_are_ordered() {
     let mut machine = Machine::new();
     machine.order.limit_places(3);
-    assert!(matches!(machine.append(&request(1, &[], &[5, 6])), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&request(1, &[], &[5, 6])), Verdict::Ordered(_));
 
     let no_room = Verdict::Refused(Refusal::Overloaded);
     assert_eq!(machine.append(&request(2, &[], &[5, 7])), no_room, "there is room for one place");
-    assert!(matches!(machine.append(&request(3, &[], &[5])), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&request(3, &[], &[5])), Verdict::Ordered(_));
     assert_eq!(machine.append(&request(4, &[], &[5])), no_room);
     assert_eq!(machine.append(&request(3, &[], &[5])), Verdict::Duplicate);
-    assert!(matches!(machine.append(&request(4, &[], &[])), Verdict::Ordered(_)));
+    assert_matches!(machine.append(&request(4, &[], &[])), Verdict::Ordered(_));
 
     let mut next_epoch = Machine::from_log(2, &machine.log(SeqNum(1)));
     next_epoch.order.limit_places(3);
@@ -433,13 +435,10 @@ fn a_damaged_log_is_not_replayed() {
     let mut order = Order::new(Epoch(5));
     order.replay(&record(0)).unwrap();
     let error = order.replay(&record(2)).unwrap_err();
-    assert!(matches!(error, ReplayError::NotContiguous { expected: SeqNum(2), .. }), "{error}");
+    assert_matches!(error, ReplayError::NotContiguous { expected: SeqNum(2), .. }, "{error}");
 
     let error = Order::new(Epoch(4)).replay(&record(0)).unwrap_err();
-    assert!(
-        matches!(error, ReplayError::EpochWentBack { .. }),
-        "the record is of epoch 4: {error}"
-    );
+    assert_matches!(error, ReplayError::EpochWentBack { .. }, "the record is of epoch 4: {error}");
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests of the start of an epoch, with fake storage nodes that keep their logs in vectors. One test does
 //! random steps, and checks that no committed record is ever lost or doubled.
 
+use std::assert_matches;
+
 use halfmoon_wire::{
     Append, Condition, Incarnation, LocalId, RecordKind, RecordRef, Refusal, SafePoint, Tag,
     agreement, append_views,
@@ -537,7 +539,7 @@ fn if_the_log_of_a_node_is_damaged_another_node_is_read() {
     let mut damaged = records.clone();
     damaged[100] ^= 1;
     let error = recovery.add_records(first, token, &damaged).unwrap_err();
-    assert!(matches!(error, RecoveryError::Corrupt { .. }), "{error}");
+    assert_matches!(error, RecoveryError::Corrupt { .. }, "{error}");
 
     recovery.note_lost(first).unwrap();
     assert_eq!(recovery.next_request(), None, "one node is no quorum");
@@ -577,6 +579,6 @@ fn a_node_that_sends_no_records_or_records_of_another_epoch_is_refused() {
         recovery.add_records(node, token, records).unwrap_err()
     };
     let records = cluster.nodes[0].log.concat();
-    assert!(matches!(add_records(b"", 1), RecoveryError::Missing { .. }));
-    assert!(matches!(add_records(&records, 2), RecoveryError::HistoryDiffers { .. }));
+    assert_matches!(add_records(b"", 1), RecoveryError::Missing { .. });
+    assert_matches!(add_records(&records, 2), RecoveryError::HistoryDiffers { .. });
 }

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -158,7 +159,7 @@ fn a_closed_directory_stops_the_choice_only_if_it_has_the_name_of_a_newer_backup
         pass_over(name).unwrap();
         assert!(place.take_warnings().contains(name));
     }
-    assert!(matches!(pass_over(&at(30)), Err(BackupError::Undecided { .. })));
+    assert_matches!(pass_over(&at(30)), Err(BackupError::Undecided { .. }));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Checks and restores backups that were changed, and have the right checksums again. The first piece of a
 //! case is the manifest. The others are its files.
 
+use std::assert_matches;
 use std::path::Path;
 
 use halfmoon_fuzz::{Case, Fuzzer, repair_checksums_of_records};
@@ -149,6 +150,6 @@ fn a_backup_that_is_impossible_in_spite_of_its_checksums_is_not_restored() {
     ] {
         let [directory, node] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let restored = open(&case, directory.path()).map(|it| restore_one(&it, node.path()));
-        assert!(matches!(restored, None | Some(Err(BackupError::Damaged { .. }))), "{restored:?}");
+        assert_matches!(restored, None | Some(Err(BackupError::Damaged { .. })));
     }
 }

@@ -90,6 +90,8 @@ pub(super) fn without_user(address: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -113,7 +115,7 @@ mod tests {
         ];
         for address in addresses {
             let parsed = Address::parse(address);
-            assert!(matches!(parsed, Err(MetaError::BadAddress { .. })), "{address}");
+            assert_matches!(parsed, Err(MetaError::BadAddress { .. }), "{address}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of what only the file store has: its files, and what a writer leaves there when it dies.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ fn a_full_store_refuses_new_keys_but_accepts_changes_of_old_ones() {
     let full = State { revision: 1, entries };
     fs::write(store.path(STATE), format::encode(&full).unwrap()).unwrap();
     let error = store.compare_and_set("more", Expected::Absent, b"").unwrap_err();
-    assert!(matches!(error, CasError::Failed(MetaError::Full)), "{error}");
+    assert_matches!(error, CasError::Failed(MetaError::Full), "{error}");
     store.compare_and_set("k0", Expected::At(Revision(1)), b"new").unwrap();
 }
 
@@ -61,7 +62,7 @@ fn if_a_writer_dies_after_the_rename_the_next_reader_makes_the_new_state_durable
     assert_eq!(fs::read(store.path(LOCK)).unwrap(), [SETTLED]);
 
     let stale = store.compare_and_set("a", Expected::At(first), b"three");
-    assert!(matches!(stale, Err(CasError::Conflict { .. })));
+    assert_matches!(stale, Err(CasError::Conflict { .. }));
 }
 
 #[test]
@@ -83,9 +84,9 @@ fn a_damaged_state_is_refused_and_left_as_it_is() {
 
 fn assert_refused(store: &FileStore, bytes: &[u8]) {
     fs::write(store.path(STATE), bytes).unwrap();
-    assert!(matches!(store.get("a"), Err(MetaError::Corrupt { .. })), "{bytes:?}");
+    assert_matches!(store.get("a"), Err(MetaError::Corrupt { .. }), "{bytes:?}");
     let change = store.compare_and_set("a", Expected::Absent, b"x");
-    assert!(matches!(change, Err(CasError::Failed(MetaError::Corrupt { .. }))), "{bytes:?}");
+    assert_matches!(change, Err(CasError::Failed(MetaError::Corrupt { .. })), "{bytes:?}");
     assert!(FileStore::open(store.directory()).is_err());
     assert_eq!(fs::read(store.path(STATE)).unwrap(), bytes);
 }

@@ -4,6 +4,7 @@
 
 mod hosts;
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -282,5 +283,5 @@ fn a_process_does_not_serve_with_the_incarnation_of_the_last_one() {
     let process = Process { cluster: 1, node: NODE, incarnation, address, flushes: true, place };
     let mut entrant = Entrant::new(process, ANSWER_WITHIN);
     let step = entrant.step(&store, &directory.history, &directory.progress(), Instant::now());
-    assert!(matches!(step, Err(crate::ClusterError::MarkChanged { .. })), "{step:?}");
+    assert_matches!(step, Err(crate::ClusterError::MarkChanged { .. }));
 }

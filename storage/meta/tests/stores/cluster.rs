@@ -1,5 +1,6 @@
 //! Tests of the typed values in the metadata store: the cluster and its members, nodes, disks and versions.
 
+use std::assert_matches;
 use std::net::SocketAddr;
 
 use halfmoon_meta::cluster::{self, PENDING_SETS_MAX};
@@ -34,8 +35,8 @@ fn store_with_cluster() -> (tempfile::TempDir, FileStore) {
 #[test]
 fn a_cluster_is_founded_once() {
     let (_directory, store) = new_store();
-    assert!(matches!(cluster::read(&store), Err(ClusterError::NoCluster)));
-    assert!(matches!(cluster::next_epoch(&store, NODE_11), Err(ClusterError::NoCluster)));
+    assert_matches!(cluster::read(&store), Err(ClusterError::NoCluster));
+    assert_matches!(cluster::next_epoch(&store, NODE_11), Err(ClusterError::NoCluster));
 
     let info =
         cluster::create(&store, CLUSTER, Durability::default(), &[NODE_13, NODE_11, NODE_12])
@@ -50,7 +51,7 @@ fn a_cluster_is_founded_once() {
         info
     );
     let other = cluster::create(&store, CLUSTER + 1, Durability::Flush, &[NODE_11]);
-    assert!(matches!(other, Err(ClusterError::Exists { found: CLUSTER })));
+    assert_matches!(other, Err(ClusterError::Exists { found: CLUSTER }));
 }
 
 #[test]
@@ -90,7 +91,7 @@ fn a_cluster_needs_one_to_seven_different_members() {
     let many: Vec<NodeId> = (0..8).map(NodeId).collect();
     for members in [&[][..], &[NODE_11, NODE_11, NODE_12], &many] {
         let result = cluster::create(&store, CLUSTER, Durability::Flush, members);
-        assert!(matches!(result, Err(ClusterError::BadMembers { .. })), "{members:?}");
+        assert_matches!(result, Err(ClusterError::BadMembers { .. }), "{members:?}");
     }
 }
 
@@ -111,7 +112,7 @@ fn only_one_of_several_standbys_takes_the_next_epoch() {
     assert_eq!(cluster::take_epoch(&store, NODE_11, Epoch(0)).unwrap().epoch(), Epoch(1));
     assert_eq!(cluster::take_epoch(&store, NODE_12, Epoch(1)).unwrap().epoch(), Epoch(2));
     let late = cluster::take_epoch(&store, NODE_13, Epoch(1));
-    assert!(matches!(late, Err(ClusterError::EpochTaken { epoch: 2, by: 12 })), "{late:?}");
+    assert_matches!(late, Err(ClusterError::EpochTaken { epoch: 2, by: 12 }));
     assert_eq!(cluster::read(&store).unwrap().holder.unwrap().node(), NODE_12);
 
     // Eight nodes try at the same time.
@@ -159,7 +160,7 @@ fn a_set_before_the_committed_one_cannot_be_marked_as_committed() {
     cluster::propose_members(&store, &[NODE_11, NODE_12, NODE_14]).unwrap();
     cluster::mark_committed(&store, 2, Epoch(1)).unwrap();
     let late = cluster::mark_committed(&store, 1, Epoch(1));
-    assert!(matches!(late, Err(ClusterError::MembersSuperseded { version: 1, current: 2 })));
+    assert_matches!(late, Err(ClusterError::MembersSuperseded { version: 1, current: 2 }));
     assert!(cluster::mark_committed(&store, 3, Epoch(1)).is_err());
 }
 
@@ -188,7 +189,7 @@ fn proposing_a_set_again_changes_nothing_and_the_number_of_pending_sets_is_limit
         assert_eq!(cluster::propose_members(&store, &set).unwrap(), proposed);
     }
     let more = cluster::propose_members(&store, &[NODE_11, NODE_12, NODE_14]);
-    assert!(matches!(more, Err(ClusterError::TooManyPending { .. })));
+    assert_matches!(more, Err(ClusterError::TooManyPending { .. }));
 }
 
 #[test]
@@ -236,12 +237,12 @@ fn a_replaced_node_is_needed_until_all_members_have_the_state() {
 
     // Node 12 may not give up its state, because node 14 may still have to copy it.
     let refused = cluster::mark_lost(&store, NODE_12);
-    assert!(matches!(refused, Err(ClusterError::NotMember { .. })), "{refused:?}");
+    assert_matches!(refused, Err(ClusterError::NotMember { .. }));
 
     // The disk of node 13 is lost. Node 13 can be replaced only after node 14 has copied the state from nodes
     // 11 and 12.
     let refused = cluster::replace_member(&store, NODE_13, NODE_15).unwrap_err();
-    assert!(matches!(refused, ClusterError::WouldLoseState { kept: 1, needed: 2 }), "{refused:?}");
+    assert_matches!(refused, ClusterError::WouldLoseState { kept: 1, needed: 2 });
     cluster::mark_copied(&store, NODE_14).unwrap();
     let info = cluster::read(&store).unwrap();
     assert!(info.replaced().is_empty() && !info.is_needed(NODE_12) && !info.has_state(NODE_12));
@@ -300,13 +301,13 @@ fn members_are_added_one_at_a_time() {
     let (_directory, store) = store_with_cluster();
     for members in [&[NODE_11, NODE_14][..], &[NODE_11, NODE_12, NODE_13, NODE_14, NODE_15]] {
         let refused = cluster::propose_members(&store, members);
-        assert!(matches!(refused, Err(ClusterError::SizeChanged { from: 3, .. })), "{refused:?}");
+        assert_matches!(refused, Err(ClusterError::SizeChanged { from: 3, .. }));
     }
 
     let four = cluster::add_member(&store, NODE_14).unwrap();
     assert_eq!(cluster::add_member(&store, NODE_14).unwrap(), four);
     let refused = cluster::add_member(&store, NODE_15);
-    assert!(matches!(refused, Err(ClusterError::Unsettled)), "{refused:?}");
+    assert_matches!(refused, Err(ClusterError::Unsettled));
     cluster::mark_copied(&store, NODE_14).unwrap();
     assert_eq!(cluster::add_member(&store, NODE_15).unwrap().quorum(), 3);
 }
@@ -318,7 +319,7 @@ fn the_next_member_is_removed_once_a_quorum_has_refilled() {
     cluster::create(&store, CLUSTER, Durability::Flush, &five).unwrap();
     cluster::raise_version(&store, Epoch(0), Versions::OURS.newest()).unwrap();
     let refused = cluster::remove_member(&store, NODE_16);
-    assert!(matches!(refused, Err(ClusterError::NotMember { node: 16, .. })), "{refused:?}");
+    assert_matches!(refused, Err(ClusterError::NotMember { node: 16, .. }));
 
     let four = cluster::remove_member(&store, NODE_15).unwrap();
     assert_eq!(cluster::remove_member(&store, NODE_15).unwrap(), four);
@@ -328,7 +329,7 @@ fn the_next_member_is_removed_once_a_quorum_has_refilled() {
 
     for node in [NODE_11, NODE_12, NODE_13] {
         let refused = cluster::remove_member(&store, NODE_14);
-        assert!(matches!(refused, Err(ClusterError::Unsettled)), "{refused:?}");
+        assert_matches!(refused, Err(ClusterError::Unsettled));
         cluster::mark_refilled(&store, node, Epoch(1)).unwrap();
     }
     assert_eq!(cluster::remove_member(&store, NODE_14).unwrap().nodes(), five[..3]);
@@ -342,11 +343,11 @@ fn a_storage_node_can_serve_from_one_directory_only_and_cannot_be_added_again() 
     disks::claim(&store, NODE_14, 0xd15c).unwrap();
     disks::claim(&store, NODE_14, 0xd15c).unwrap();
     let other = disks::claim(&store, NODE_14, 0xd15d);
-    assert!(matches!(other, Err(ClusterError::DiskReplaced { node: 14 })));
+    assert_matches!(other, Err(ClusterError::DiskReplaced { node: 14 }));
     assert_eq!(disks::find(&store, NODE_14).unwrap(), Some(0xd15c));
 
     let known = cluster::propose_members(&store, &[NODE_11, NODE_12, NODE_14]);
-    assert!(matches!(known, Err(ClusterError::WasMember { node: 14 })));
+    assert_matches!(known, Err(ClusterError::WasMember { node: 14 }));
 }
 
 #[test]
@@ -399,7 +400,7 @@ fn an_earlier_incarnation_cannot_replace_or_withdraw_the_entry_of_a_later_one() 
     nodes::publish(&store, &first).unwrap();
     nodes::publish(&store, &second).unwrap();
     let late = nodes::publish(&store, &first);
-    assert!(matches!(late, Err(ClusterError::NodeSuperseded { current: 2, own: 1, .. })));
+    assert_matches!(late, Err(ClusterError::NodeSuperseded { current: 2, own: 1, .. }));
 
     nodes::withdraw(&store, &first).unwrap();
     assert_eq!(nodes::find(&store, Role::Engine, NODE_11).unwrap(), Some(second.clone()));
@@ -436,7 +437,7 @@ fn a_member_is_replaced_by_a_new_node_and_repeating_this_changes_nothing() {
         "{error}"
     );
     let error = cluster::replace_member(&store, NODE_11, NODE_12).unwrap_err();
-    assert!(matches!(error, ClusterError::IsMember { node: 12 }), "{error}");
+    assert_matches!(error, ClusterError::IsMember { node: 12 }, "{error}");
 
     disks::claim(&store, NODE_11, 7).unwrap();
     let set = cluster::replace_member(&store, NODE_11, NODE_14).unwrap();
@@ -452,7 +453,7 @@ fn a_member_is_replaced_by_a_new_node_and_repeating_this_changes_nothing() {
 
     // The next replacement starts from the latest members, so it does not bring node 11 back.
     let error = cluster::replace_member(&store, NODE_12, NODE_15).unwrap_err();
-    assert!(matches!(error, ClusterError::WouldLoseState { .. }), "{error}");
+    assert_matches!(error, ClusterError::WouldLoseState { .. }, "{error}");
     cluster::mark_copied(&store, NODE_14).unwrap();
     assert_eq!(
         cluster::replace_member(&store, NODE_12, NODE_15).unwrap().nodes(),
@@ -462,15 +463,15 @@ fn a_member_is_replaced_by_a_new_node_and_repeating_this_changes_nothing() {
     // While node 15 copies the state, no other member can be replaced. After that, node 11 is still refused,
     // because it was a member before.
     let error = cluster::replace_member(&store, NODE_13, NODE_11).unwrap_err();
-    assert!(matches!(error, ClusterError::WouldLoseState { .. }), "{error}");
+    assert_matches!(error, ClusterError::WouldLoseState { .. }, "{error}");
     cluster::mark_copied(&store, NODE_15).unwrap();
     cluster::mark_committed(&store, 3, Epoch(2)).unwrap();
     let error = cluster::replace_member(&store, NODE_13, NODE_11).unwrap_err();
-    assert!(matches!(error, ClusterError::WasMember { node: 11 }), "{error}");
+    assert_matches!(error, ClusterError::WasMember { node: 11 }, "{error}");
 
     // Node 77 was never a member, so node 13 cannot have replaced it.
     let error = cluster::replace_member(&store, NodeId(77), NODE_13).unwrap_err();
-    assert!(matches!(error, ClusterError::NotMember { node: 77, .. }), "{error}");
+    assert_matches!(error, ClusterError::NotMember { node: 77, .. }, "{error}");
 }
 
 #[test]
@@ -492,7 +493,7 @@ fn only_the_last_sequencer_can_raise_the_active_version_which_never_falls() {
     cluster::next_epoch(&store, NODE_14).unwrap();
     let last = cluster::next_epoch(&store, NODE_14).unwrap().epoch();
     let late = cluster::raise_version(&store, Epoch(last.0 - 1), newest);
-    assert!(matches!(late, Err(ClusterError::EpochTaken { .. })), "{late:?}");
+    assert_matches!(late, Err(ClusterError::EpochTaken { .. }));
 
     assert_eq!(cluster::raise_version(&store, last, newest).unwrap(), newest);
     assert_eq!(cluster::raise_version(&store, last, oldest).unwrap(), newest);

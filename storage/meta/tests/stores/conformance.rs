@@ -1,6 +1,7 @@
 //! Tests the contract of a metadata store with each implementation: a directory, and a real etcd where one is
 //! installed.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -45,7 +46,7 @@ fn a_change_that_expects_another_revision_changes_nothing(open: Open<'_>) {
         assert_eq!(current, Some(Entry { value: b"two".to_vec(), revision: second }));
     }
     let error = store.compare_and_set("b", Expected::At(first), b"x").unwrap_err();
-    assert!(matches!(error, CasError::Conflict { current: None }), "{error}");
+    assert_matches!(error, CasError::Conflict { current: None }, "{error}");
     assert_eq!(store.get("a").unwrap().unwrap().value, b"two");
 }
 
@@ -56,7 +57,7 @@ fn a_key_that_is_created_again_has_a_new_revision(open: Open<'_>) {
     assert_eq!(store.get("a").unwrap(), None);
     let again = store.compare_and_set("a", Expected::Absent, b"one").unwrap();
     assert_ne!(first, again);
-    assert!(matches!(store.delete("a", first), Err(CasError::Conflict { current: Some(_) })));
+    assert_matches!(store.delete("a", first), Err(CasError::Conflict { current: Some(_) }));
 }
 
 fn a_key_can_be_deleted_once(open: Open<'_>) {
@@ -64,7 +65,7 @@ fn a_key_can_be_deleted_once(open: Open<'_>) {
     let revision = store.compare_and_set("a", Expected::Absent, b"one").unwrap();
     store.compare_and_set("ab", Expected::Absent, b"other").unwrap();
     store.delete("a", revision).unwrap();
-    assert!(matches!(store.delete("a", revision), Err(CasError::Conflict { current: None })));
+    assert_matches!(store.delete("a", revision), Err(CasError::Conflict { current: None }));
     assert_eq!(store.get("ab").unwrap().unwrap().value, b"other");
 }
 
@@ -93,12 +94,12 @@ fn bad_keys_and_large_values_are_refused(open: Open<'_>) {
     let store = open("limits");
     for key in ["", "a b", "ä", "line\n", &"k".repeat(257)] {
         let error = store.compare_and_set(key, Expected::Absent, b"").unwrap_err();
-        assert!(matches!(error, CasError::Failed(MetaError::BadKey { .. })), "{key:?}");
-        assert!(matches!(store.get(key), Err(MetaError::BadKey { .. })), "{key:?}");
+        assert_matches!(error, CasError::Failed(MetaError::BadKey { .. }), "{key:?}");
+        assert_matches!(store.get(key), Err(MetaError::BadKey { .. }), "{key:?}");
     }
     let large = vec![0; VALUE_MAX_BYTES + 1];
     let error = store.compare_and_set("a", Expected::Absent, &large).unwrap_err();
-    assert!(matches!(error, CasError::Failed(MetaError::ValueTooLarge { .. })), "{error}");
+    assert_matches!(error, CasError::Failed(MetaError::ValueTooLarge { .. }), "{error}");
     assert_eq!(store.list("").unwrap(), []);
 }
 
@@ -145,7 +146,7 @@ fn the_outcome_of_a_change_is_unknown_if_etcd_hangs_after_the_request() {
     etcd.pause();
     // The kernel accepts the request. etcd reads it when it continues.
     let error = store.compare_and_set("a", Expected::At(first), b"two").unwrap_err();
-    assert!(matches!(error, CasError::Unknown { .. }), "{error}");
+    assert_matches!(error, CasError::Unknown { .. }, "{error}");
 
     etcd.resume();
     // etcd may still carry out the first change, even between this read and the next change.
@@ -180,7 +181,7 @@ fn when_etcd_has_ended_reads_and_changes_fail() {
     };
     let store = etcd.open("dead");
     etcd.kill();
-    assert!(matches!(store.get("a"), Err(MetaError::Etcd { .. })));
+    assert_matches!(store.get("a"), Err(MetaError::Etcd { .. }));
     let error = store.compare_and_set("a", Expected::At(Revision(1)), b"x").unwrap_err();
-    assert!(matches!(error, CasError::Failed(MetaError::Etcd { .. })), "{error}");
+    assert_matches!(error, CasError::Failed(MetaError::Etcd { .. }), "{error}");
 }

@@ -1,6 +1,7 @@
 //! Tests with members of etcd that refuse, hang, or answer like another release. Each member is a small HTTP
 //! server that the test runs.
 
+use std::assert_matches;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -202,12 +203,12 @@ fn a_change_has_failed_only_if_etcd_cannot_have_made_it() {
     ] {
         let member = Member::answering([answer]);
         let error = change(&store(&[&member])).unwrap_err();
-        assert!(matches!(error, CasError::Unknown { .. }), "{error}");
+        assert_matches!(error, CasError::Unknown { .. }, "{error}");
         assert_eq!(member.requests(), 1);
     }
 
     let error = change(&store(&[&Member::answering([FORBIDDEN])])).unwrap_err();
-    assert!(matches!(error, CasError::Failed(_)), "{error}");
+    assert_matches!(error, CasError::Failed(_), "{error}");
 
     let busy = Answer { body: r#"{"message":"etcdserver: too many requests"}"#, ..FULL };
     assert_eq!(change(&store(&[&Member::answering([busy, CHANGED])])).unwrap(), Revision(2));
@@ -222,7 +223,7 @@ fn a_change_stays_unknown_as_long_as_one_of_its_writes_may_take_effect() {
             false => NO_VALUE.send(&stream),
         });
         let error = nodes::next_incarnation(&store(&[&member]), NodeId(1)).unwrap_err();
-        assert!(matches!(error, ClusterError::Unknown(_)), "{error}");
+        assert_matches!(error, ClusterError::Unknown(_), "{error}");
         assert!(error.to_string().contains(reason), "{error}");
     }
 }
@@ -247,7 +248,7 @@ fn the_user_logs_in_again_if_etcd_calls_its_token_old() {
 fn error_for(status: &'static str, body: &'static str) -> String {
     let member = Member::answering([Answer { status, body }]);
     let error = store(&[&member]).get("a").unwrap_err();
-    assert!(matches!(error, MetaError::Etcd { .. }), "{error}");
+    assert_matches!(error, MetaError::Etcd { .. }, "{error}");
     error.to_string()
 }
 

@@ -3,6 +3,7 @@
 mod large;
 mod overlapping;
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -556,5 +557,5 @@ fn a_value_is_copied_once_out_of_its_request_and_once_into_the_write_of_the_stat
 
     fixture.handle_events();
     let applied = fixture.calls.borrow_mut().held_writes.take().unwrap();
-    assert!(matches!(&applied[..], [put] if Arc::ptr_eq(&put.value, &first)));
+    assert_matches!(&applied[..], [put] if Arc::ptr_eq(&put.value, &first));
 }

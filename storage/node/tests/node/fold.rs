@@ -1,5 +1,6 @@
 //! Tests garbage collection on a running node: what it folds, answers, trims and deletes.
 
+use std::assert_matches;
 use std::path::Path;
 use std::time::Duration;
 
@@ -891,7 +892,7 @@ fn a_member_that_was_away_while_the_log_was_trimmed_copies_the_state() {
     let mut joined = sequencers[0].join(start, &mut nodes.iter_mut().collect::<Vec<_>>());
     let mut all = nodes.iter_mut().collect::<Vec<_>>();
     run_until(&mut all, &mut [&mut joined.peer], |nodes, _| nodes[2].error.is_some());
-    assert!(matches!(nodes[2].error, Some(NodeError::FoldLost { .. })), "{:?}", nodes[2].error);
+    assert_matches!(nodes[2].error, Some(NodeError::FoldLost { .. }));
     drop((nodes.pop(), joined));
 
     // After a restart, it copies the state.

@@ -1,6 +1,7 @@
 //! Tests the log of a running storage node: streams, seals, watermarks, reads, nodes that lag behind, and
 //! failing disks.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
@@ -244,7 +245,7 @@ fn a_failed_flush_stops_the_node_and_its_records_are_not_acknowledged() {
             nodes[0].error.is_some()
         });
         let error = node.error.take().unwrap();
-        assert!(matches!(error, NodeError::Flush { .. }), "{error}");
+        assert_matches!(error, NodeError::Flush { .. }, "{error}");
         assert!(error.to_string().contains("start the node again"), "{error}");
 
         for bytes in &sequencer.peer.inbox {
@@ -328,7 +329,7 @@ fn a_node_starts_after_an_unfinished_write_but_not_with_a_damaged_log() {
     damage(dir.path(), 4 * 4096 + 100);
     let error = Node::try_open(config(dir.path(), 1), dir.path()).err().unwrap();
     let text = error.to_string();
-    assert!(matches!(error, NodeError::Corrupt { .. }), "{text}");
+    assert_matches!(error, NodeError::Corrupt { .. }, "{text}");
     assert!(text.contains("segment 1 is damaged at byte 16384"), "{text}");
     assert!(text.contains("`halfmoon node replace OLD NEW`"), "{text}");
 }
@@ -338,7 +339,7 @@ fn a_node_refuses_a_directory_that_it_cannot_use() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path(), 1);
     let refusal = |config| Node::try_open(config, dir.path()).err().unwrap();
-    assert!(matches!(refusal(config(dir.path(), 1)), NodeError::Locked { .. }));
+    assert_matches!(refusal(config(dir.path(), 1)), NodeError::Locked { .. });
 
     // The directory belongs to node 1.
     drop(node);
@@ -356,7 +357,7 @@ fn a_node_refuses_a_directory_that_it_cannot_use() {
             fs::remove_file(path).unwrap();
         }
     }
-    assert!(matches!(refusal(config(dir.path(), 1)), NodeError::Corrupt { .. }));
+    assert_matches!(refusal(config(dir.path(), 1)), NodeError::Corrupt { .. });
 
     // The directory cannot be created.
     fs::write(dir.path().join("file"), "").unwrap();

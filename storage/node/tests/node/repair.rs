@@ -1,6 +1,7 @@
 //! Tests how a node repairs a damaged state store, from its state log or from other members, and what it
 //! answers in the meantime.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -322,7 +323,7 @@ fn repair_one_value(dir: &TempDir, file: PathBuf, count: u16) -> Node {
         one.clock_ahead += MEND_GIVEN_UP_AFTER / 300;
         [&mut one, &mut two, &mut three].into_iter().for_each(Node::turn);
     }
-    assert!(matches!(one.error, Some(NodeError::StateDamaged { .. })), "{:?}", one.error);
+    assert_matches!(one.error, Some(NodeError::StateDamaged { .. }));
     drop(one);
 
     // After its restart, it reports no value as absent before it has copied the state, even if it dies again.

@@ -1,5 +1,6 @@
 //! Tests whole nodes: how they start, wait as spares, publish their addresses, and end.
 
+use std::assert_matches;
 use std::fs::File;
 use std::net::TcpListener;
 use std::os::unix::fs::FileExt as _;
@@ -49,14 +50,14 @@ fn a_node_that_has_lost_its_disk_does_not_serve() {
     let (data, moved) = (dir.path().join("data"), dir.path().join("moved"));
     std::fs::rename(&data, &moved).unwrap();
     let error = serve_once(config.clone()).unwrap_err();
-    assert!(matches!(error, NodeError::DiskLost { node: NodeId(1), .. }), "{error}");
+    assert_matches!(error, NodeError::DiskLost { node: NodeId(1), .. }, "{error}");
 
     // The directory is replaced by one that a node with the same number has created in another cluster.
     std::fs::remove_dir_all(&data).unwrap();
     let elsewhere = found_cluster(&dir.path().join("elsewhere"));
     serve_once(Config { meta: elsewhere, ..config.clone() }).unwrap();
     let error = serve_once(config.clone()).unwrap_err();
-    assert!(matches!(error, NodeError::Meta(_)), "{error}");
+    assert_matches!(error, NodeError::Meta(_), "{error}");
 
     // The directory is back.
     std::fs::remove_dir_all(&data).unwrap();
@@ -95,7 +96,7 @@ fn a_replaced_node_serves_until_the_new_member_has_copied_the_state() {
     serve_once(config.clone()).unwrap();
     cluster::mark_copied(&*meta, NodeId(4)).unwrap();
     let error = serve_once(config).unwrap_err();
-    assert!(matches!(error, NodeError::NoLongerMember { node: NodeId(1) }), "{error}");
+    assert_matches!(error, NodeError::NoLongerMember { node: NodeId(1) }, "{error}");
 }
 
 /// The status that the node at this address reports. `None` if it does not answer.
@@ -160,7 +161,7 @@ fn a_spare_promises_nothing_and_serves_once_it_is_a_member() {
 
     // No other process can wait with the same directory.
     let error = serve_once(Config { listen: "127.0.0.1:0".into(), ..config.clone() }).unwrap_err();
-    assert!(matches!(error, NodeError::Locked { .. }), "{error}");
+    assert_matches!(error, NodeError::Locked { .. }, "{error}");
 
     cluster::propose_members(&*meta, &[1, 2, 4].map(NodeId)).unwrap();
     serves.recv().unwrap();
@@ -208,12 +209,12 @@ fn a_replaced_node_does_not_wait_as_a_spare() {
     cluster::mark_committed(&*meta, 2, Epoch(1)).unwrap();
     cluster::mark_copied(&*meta, NodeId(5)).unwrap();
     let error = serve_once(config.clone()).unwrap_err();
-    assert!(matches!(error, NodeError::NoLongerMember { .. }), "{error}");
+    assert_matches!(error, NodeError::NoLongerMember { .. }, "{error}");
 
     // An empty directory changes nothing, because the cluster knows the node.
     config.role.data_dir = dir.path().join("empty");
     let error = serve_once(config).unwrap_err();
-    assert!(matches!(error, NodeError::NoLongerMember { .. }), "{error}");
+    assert_matches!(error, NodeError::NoLongerMember { .. }, "{error}");
 }
 
 #[test]
@@ -277,7 +278,7 @@ fn a_node_whose_port_is_in_use_says_so() {
     let address = listener.local_addr().unwrap().to_string();
     let config = config(dir.path(), &meta, &address);
     let error = run(config, &AtomicBool::new(false)).unwrap_err();
-    assert!(matches!(error, NodeError::Listen(_)));
+    assert_matches!(error, NodeError::Listen(_));
     assert!(error.to_string().contains("already in use"), "{error}");
 }
 
@@ -308,5 +309,5 @@ fn a_running_node_finds_damage_in_its_log_and_stops() {
     file.write_all_at(&[byte[0] ^ 1], 64).unwrap();
     file.sync_all().unwrap();
     let error = node.join().unwrap().unwrap_err();
-    assert!(matches!(error, NodeError::Corrupt { .. }), "{error}");
+    assert_matches!(error, NodeError::Corrupt { .. }, "{error}");
 }

@@ -1,6 +1,7 @@
 //! Tests the state store through a running node: cells, stored values, binaries, large values, restarts, and
 //! bad requests.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs;
 
@@ -312,7 +313,7 @@ fn a_staged_value_that_is_not_the_one_announced_is_refused_and_its_lane_stays() 
     };
 
     peer.request(&mut node, put(crc ^ 1), |reply| {
-        assert!(matches!(reply, StateReply::Failed(_)), "{reply:?}");
+        assert_matches!(reply, StateReply::Failed(_));
     });
     assert_eq!(get_cell(&mut peer, &mut node, b"k"), None);
 

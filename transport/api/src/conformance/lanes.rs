@@ -1,5 +1,6 @@
 //! Tests of lanes that carry writes only, and no messages.
 
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 
@@ -222,7 +223,7 @@ pub fn the_first_failure_kills_the_lane_and_what_had_not_completed_stays_unknown
     let downs = sender.seen.iter().filter(|seen| matches!(seen, Occurrence::Down { .. })).count();
     assert_eq!(downs, 1, "the end of the lane is reported once");
     let last = sender.seen.last();
-    assert!(matches!(last, Some(Occurrence::Down { .. })), "after the end comes {last:?}");
+    assert_matches!(last, Some(Occurrence::Down { .. }), "after the end comes {last:?}");
 }
 
 /// Closing a lane does not make the writes before it fail.

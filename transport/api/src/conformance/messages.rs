@@ -1,5 +1,6 @@
 //! Tests of messages over lanes, between endpoints.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use halfmoon_wire::Versions;
@@ -121,8 +122,9 @@ pub fn hellos_are_exchanged<T: Transport>(mut world: impl FnMut() -> Site<T>) {
     let sender_up = SeenEvent::Up { lane: to_receiver, hello: Vec::new(), dialled: true };
     assert_eq!(sender.seen, [sender_up]);
     let receiver_up = &receiver.seen[..];
-    assert!(
-        matches!(receiver_up, [SeenEvent::Up { hello, dialled: false, .. }] if hello == b"the sender")
+    assert_matches!(
+        receiver_up,
+        [SeenEvent::Up { hello, dialled: false, .. }] if hello == b"the sender"
     );
 }
 

@@ -1,5 +1,7 @@
 //! Tests of an endpoint whose peer is a stranger: a bare transport that does what no endpoint would do.
 
+use std::assert_matches;
+
 use halfmoon_wire::Versions;
 
 use super::{
@@ -41,7 +43,7 @@ impl<T: Transport> Visit<T> {
 
     fn assert_corrupt(&self, why: &str) {
         let last = self.node.seen.last();
-        assert!(matches!(last, Some(SeenEvent::Down(_, DownReason::Corrupt))), "{why}: {last:?}");
+        assert_matches!(last, Some(SeenEvent::Down(_, DownReason::Corrupt)), "{why}: {last:?}");
     }
 }
 
@@ -64,7 +66,7 @@ pub fn a_version_mismatch_is_reported_whichever_side_has_dialled<T: Transport>(
         "the stranger learns the node's version, too"
     );
     visit.wait_until_down();
-    assert!(matches!(&visit.node.seen[..], [SeenEvent::Down(_, reason)] if *reason == mismatch));
+    assert_matches!(&visit.node.seen[..], [SeenEvent::Down(_, reason)] if *reason == mismatch);
 
     let mut stranger = BareEnd::new(world());
     let address = stranger.site.transport.listen(stranger.site.address).expect("it listens");

@@ -5,6 +5,7 @@ mod servers;
 
 mod restores;
 
+use std::assert_matches;
 use std::fs;
 use std::path::Path;
 
@@ -254,7 +255,7 @@ fn shards_conform_and_one_that_is_away_hinders_only_its_own_keys() {
             "the get has waited for them"
         );
         for answer in waiting.into_iter().map(|get| RUNTIME.block_on(get)) {
-            assert!(matches!(answer, Err(StoreError::Hindered(_))), "{answer:?}");
+            assert_matches!(answer, Err(StoreError::Hindered(_)));
         }
         let named = format!("the shard {} does not answer", sharded.shards[shard].name);
         let is_named = || asked.ask(Action::Look).is_err_and(|it| it.to_string().contains(&named));

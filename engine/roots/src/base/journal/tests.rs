@@ -1,5 +1,6 @@
 mod stops;
 
+use std::assert_matches;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -175,10 +176,7 @@ fn only_a_chosen_version_may_read_other_objects_and_none_may_write_others() {
     );
     assert_eq!(woken.ask(Some(read(3)), true), Replay::New);
     assert_replays(&mut woken, read(2), true, Recorded::Value(b"2"));
-    assert!(matches!(
-        woken.ask(Some(write(2)), true),
-        Replay::Differs { recorded: Kind::Write, .. }
-    ));
+    assert_matches!(woken.ask(Some(write(2)), true), Replay::Differs { recorded: Kind::Write, .. });
     assert_replays(&mut woken, write(1), true, Recorded::Done);
     assert_eq!((woken.left_out(true), woken.left_out(false)), (None, Some((2, Kind::Read))));
 }

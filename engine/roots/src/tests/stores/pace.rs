@@ -1,5 +1,7 @@
 //! How exports keep up (X1 to X6), and how reads spare the store (C6).
 
+use std::assert_matches;
+
 use halfmoon_protocol::Ops as _;
 
 use super::*;
@@ -162,7 +164,7 @@ fn a_request_that_is_hindered_is_reported_and_holds_no_other_back() {
 fn a_store_without_cells_gets_no_table_that_has_them() {
     let database = Database { refuses_cells: true.into(), ..Database::default() };
     let refused = Cluster::undeployed(1, Rc::new(database)).deploy(MANIFEST).err();
-    assert!(matches!(refused, Some(NotDone::Refused(why)) if why.contains(CELLS)));
+    assert_matches!(refused, Some(NotDone::Refused(why)) if why.contains(CELLS));
 
     let mut cluster = Cluster::new();
     cluster.database.memory.take();

@@ -4,6 +4,7 @@
 pub(super) mod expected;
 pub(super) mod rig;
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -211,7 +212,7 @@ impl Run {
         self.synced = Synced { entries: self.clock, folded: self.folded };
         self.rig.store.persist(self.clock);
         let event = self.rig.next_event();
-        assert!(matches!(event, KeyValueEvent::Persisted(it) if it == self.synced), "{event:?}");
+        assert_matches!(event, KeyValueEvent::Persisted(it) if it == self.synced);
         self.expected.persist();
     }
 
@@ -253,10 +254,7 @@ impl Run {
         }
         self.rig.store.keep_snapshot();
         let event = self.rig.next_event();
-        assert!(
-            matches!(event, KeyValueEvent::SnapshotKept { folded } if folded == self.folded),
-            "{event:?}"
-        );
+        assert_matches!(event, KeyValueEvent::SnapshotKept { folded } if folded == self.folded);
         self.snapshot = Some(self.expected.pairs());
     }
 

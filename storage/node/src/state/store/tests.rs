@@ -1,5 +1,6 @@
 //! Tests that reads of the embedded database overlap, and that its writes go on.
 
+use std::assert_matches;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
@@ -157,5 +158,5 @@ fn writes_go_on_when_the_database_has_stopped_merging() {
     let event = store.events.recv_timeout(Duration::from_mins(1));
     // A writer that hangs is freed, so that the test ends.
     cells.major_compact().unwrap();
-    assert!(matches!(event, Ok(KeyValueEvent::Persisted(_))), "{event:?}");
+    assert_matches!(event, Ok(KeyValueEvent::Persisted(_)));
 }

@@ -2,6 +2,7 @@
 
 mod random;
 
+use std::assert_matches;
 use std::sync::atomic::Ordering;
 
 use super::*;
@@ -191,10 +192,7 @@ fn infiniband_lanes_are_in_the_partition_of_their_interface_or_of_the_settings()
         pair.node.transport.host.settings.pkey = setting;
         assert_eq!(pair.dial(), OVER_RDMA);
         let fabric = pair.peer.link(pair.to_node).address().fabric;
-        assert!(
-            matches!(fabric, Fabric::InfiniBand { pkey, .. } if pkey == expected),
-            "{fabric:?}"
-        );
+        assert_matches!(fabric, Fabric::InfiniBand { pkey, .. } if pkey == expected);
     }
 }
 

@@ -1,5 +1,7 @@
 //! Tries every event in every stage.
 
+use std::assert_matches;
+
 use halfmoon_registry::manifest::FunctionSpec;
 
 use super::*;
@@ -98,7 +100,7 @@ impl Watched {
         }
 
         if matches!(action, Some(Action::GiveUp(_) | Action::Refuse(_) | Action::TurnAway(_))) {
-            assert!(matches!(event, Event::Settled { has_effects: false, .. }), "L1: {}", what());
+            assert_matches!(event, Event::Settled { has_effects: false, .. }, "L1: {}", what());
         }
         if !next.has_failed {
             assert!(next.has_machine_failed || !next.life.is_resting(), "L2: {}", what());

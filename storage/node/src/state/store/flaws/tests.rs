@@ -1,5 +1,6 @@
 //! Damages the files of a store, and looks at what scans find, and at what can be mended.
 
+use std::assert_matches;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
@@ -43,7 +44,7 @@ fn damaged_store(parts: usize, pairs: &[Pair], texts: &[&str]) -> Rig {
     }
     rig.crash();
     rig.store.keep_snapshot();
-    assert!(matches!(rig.next_event(), KeyValueEvent::SnapshotKept { .. }));
+    assert_matches!(rig.next_event(), KeyValueEvent::SnapshotKept { .. });
     rig
 }
 
@@ -64,7 +65,7 @@ fn find_and_mend(parts: usize, len: usize) {
 
     // A read finds one of them, and the check of the disk the other one.
     rig.store.read(1, keys[0].clone());
-    assert!(matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: None, .. }));
+    assert_matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: None, .. });
     assert_eq!(damaged_keys(&rig), keys[..1]);
     assert!(findings(&rig).iter().all(|finding| matches!(finding, Finding::Flawed(_))));
     assert_eq!(damaged_keys(&rig), keys);
@@ -79,7 +80,7 @@ fn find_and_mend(parts: usize, len: usize) {
     let offers = [cell(1, 4, len), cell(1, 5, len - 1), pairs[1].clone(), pairs[2].clone()];
     for (offered, left) in offers.into_iter().zip([2, 2, 1, 0]) {
         rig.store.mend(offered);
-        assert!(matches!(rig.next_event(), KeyValueEvent::MendEnded));
+        assert_matches!(rig.next_event(), KeyValueEvent::MendEnded);
         assert_eq!(damaged_keys(&rig).len(), left);
     }
     assert!(rig.scan(Store::scan, Key::default()) == (pairs, Vec::new()));
@@ -98,7 +99,7 @@ fn a_damaged_value_of_the_length_of_a_pointer_does_not_keep_its_key_from_being_d
     let rig = damaged_store(1, &[cell(0, 5, 40_000), cell(1, 5, 1600)], &["<1/5>"]);
     let ((key, _), parts) = (cell(1, 5, 0), rig.parts());
     assert!(parts.keyspace(&key).get(&*key).is_err());
-    assert!(matches!(parts.large().pointer(parts.keyspace(&key), &key), Ok(None)));
+    assert_matches!(parts.large().pointer(parts.keyspace(&key), &key), Ok(None));
 }
 
 #[test]
@@ -138,7 +139,7 @@ fn a_damaged_table_file_is_a_hole_up_to_the_next_kind_of_keys() {
     let pairs: Vec<_> =
         (0..300).map(base).chain((0..9).map(|number| cell(number, 2, 50))).collect();
     let mut rig = damaged_store(2, &pairs, &["<150/1>"]);
-    assert!(matches!(findings(&rig)[..], [Finding::Damaged(_)]));
+    assert_matches!(findings(&rig)[..], [Finding::Damaged(_)]);
 
     for scan in [Store::scan, Store::scan_snapshot] {
         let (found, holes) = rig.scan(scan, Key::default());
@@ -148,7 +149,7 @@ fn a_damaged_table_file_is_a_hole_up_to_the_next_kind_of_keys() {
         assert!(hole.first <= pairs[before].0 && pairs[299].0 <= hole.last);
     }
     rig.store.scan(1, pairs[149].0.clone());
-    assert!(matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: Some(_), .. }));
+    assert_matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: Some(_), .. });
 }
 
 #[test]
@@ -158,7 +159,7 @@ fn too_many_flaws_are_damage_of_the_store() {
     assert!(
         (0..DAMAGED_VALUES_MAX).all(|number| flaws.note(&number.to_be_bytes(), Flaw::InSegment))
     );
-    assert!(matches!(findings(&rig)[..], [Finding::Damaged(_)]));
+    assert_matches!(findings(&rig)[..], [Finding::Damaged(_)]);
     rig.store.read(1, cell(1, 5, 0).0);
-    assert!(matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: Some(_), .. }));
+    assert_matches!(rig.next_event(), KeyValueEvent::Unreadable { damage: Some(_), .. });
 }

@@ -2,6 +2,7 @@
 //! model. Values and segments are tiny, so that many segments come and go. No thread runs, so a seed decides
 //! how these steps interleave.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::sync::mpsc::sync_channel;
@@ -249,7 +250,7 @@ fn damage_in_a_segment_is_found_by_reads_and_checks_and_holds_up_no_other_segmen
         damage(&path).unwrap();
 
         let read = fixture.parts.read(ReadTask::Value { id: 1, key: key(0) }, &mut BTreeMap::new());
-        assert!(matches!(read, Ok(KeyValueEvent::Unreadable { damage: None, .. })), "{read:?}");
+        assert_matches!(read, Ok(KeyValueEvent::Unreadable { damage: None, .. }));
         assert!(fixture.parts.files().damaged(|_| {}).map(Result::unwrap).eq([path.clone()]));
         assert!(fixture.keeper.next_moves().is_err() && fixture.move_some());
 

@@ -1,5 +1,6 @@
 //! Tests the node's merges on real files.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -294,7 +295,7 @@ fn a_failure_of_the_thread_of_the_database_does_not_end_the_node() {
 fn a_failure_that_shows_only_after_a_shortage_counts_as_a_full_disk() {
     holds_without("FullDiskForgotten", |Merges { embedded, .. }| {
         let error = || embedded.failed()(fjall::Error::Poisoned);
-        assert!(matches!(error(), NodeError::Store { .. }));
+        assert_matches!(error(), NodeError::Store { .. });
         embedded.room.set_margin(0, true);
         embedded.room.set_margin(0, false);
         error().is_disk_full()

@@ -1,5 +1,6 @@
 //! A store with all of its threads, beside the segments of a state log.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -90,7 +91,7 @@ impl Rig {
     pub(crate) fn apply(&mut self, puts: Vec<Put>) {
         self.store.apply(puts);
         let event = self.next_event();
-        assert!(matches!(event, KeyValueEvent::Applied), "{event:?}");
+        assert_matches!(event, KeyValueEvent::Applied);
     }
 
     /// Lets the state log drop all segments but the last one.

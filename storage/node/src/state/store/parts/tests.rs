@@ -1,5 +1,6 @@
 //! Tests that a store with several parts behaves as one.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ fn write_all(store: &mut Store, byte: u8) -> Vec<Pair> {
     }
     let put = |(key, value)| Put { rule: PutRule::Always, ..Put::new(key, value) };
     store.apply(contents.clone().into_iter().map(put).collect());
-    assert!(matches!(next_event(store), KeyValueEvent::Applied));
+    assert_matches!(next_event(store), KeyValueEvent::Applied);
     contents.into_iter().collect()
 }
 
@@ -133,7 +134,7 @@ fn a_list_of_bases_tells_deleted_objects_from_empty_and_long_ones() {
         ..Put::new(key_of(number), Base { seq: SeqNum(1), value }.encode().into())
     };
     store.apply((0..).zip(values).map(put).collect());
-    assert!(matches!(next_event(&store), KeyValueEvent::Applied));
+    assert_matches!(next_event(&store), KeyValueEvent::Applied);
 
     let all = Selection::Bases { from: key_of(0), end: key_of(9) };
     let page = all.page(store.parts.as_ref().unwrap()).unwrap();
