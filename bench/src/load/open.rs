@@ -357,7 +357,7 @@ mod tests {
         assert!((97..103).contains(&starts[9999].1.as_secs()), "{:?}", starts[9999]);
 
         // One gap in e is longer than the mean.
-        let long = starts.windows(2).filter(|pair| pair[1].1 > pair[0].1 + even.start_of(1));
+        let long = starts.array_windows().filter(|[one, next]| next.1 > one.1 + even.start_of(1));
         assert!((3500..3850).contains(&long.count()));
     }
 }

@@ -44,7 +44,6 @@ use halfmoon_protocol::intents::{Intents, Owner};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
-use halfmoon_wire::payload::Lineage;
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use ages::Ages;

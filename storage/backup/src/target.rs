@@ -317,8 +317,6 @@ fn directories(path: &Path) -> io::Result<Vec<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
 
     /// Opens a target. No test here sends a request.
@@ -335,7 +333,7 @@ mod tests {
     #[test]
     fn a_bucket_that_does_not_fit_into_a_request_is_refused() {
         for wrong in ["s3://my bucket/x", "s3://a?b", &format!("s3://a/{}", "x".repeat(70_000))] {
-            assert_matches!(open(wrong), Err(BackupError::Target { .. }));
+            assert!(matches!(open(wrong), Err(BackupError::Target { .. })));
         }
     }
 
@@ -353,7 +351,7 @@ mod tests {
 
         for wrong in ["", "s3://", "s3:///prefix", "file://host/path", "ftp://host/x"] {
             let refused = open(wrong).map(|target| target.described("x"));
-            assert_matches!(refused, Err(BackupError::Address { .. }), "{wrong}: {refused:?}");
+            assert!(matches!(refused, Err(BackupError::Address { .. })), "{wrong}: {refused:?}");
         }
     }
 }

@@ -49,7 +49,7 @@ mod tests {
                 let mut all: Vec<_> = (first..first + members).map(threshold).collect();
                 all.sort_unstable();
                 assert!(all.iter().all(|threshold| (1000..2000).contains(threshold)), "{all:?}");
-                assert!(all.windows(2).all(|pair| pair[1] - pair[0] >= least_gap), "{all:?}");
+                assert!(all.array_windows().all(|[one, next]| next - one >= least_gap), "{all:?}");
             }
         }
     }

@@ -86,8 +86,6 @@ impl Regions {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-
     use super::*;
     use crate::memory::HeapMemory;
 
@@ -99,17 +97,17 @@ mod tests {
         let region = regions.expose(Arc::new(HeapMemory::new(64)), Access::Lane(lane)).unwrap();
         let at = |offset| RemoteSpan { region, offset };
 
-        assert_matches!(regions.target(lane, at(0), 64), Target::Memory(_));
-        assert_matches!(regions.target(lane, at(1), 64), Target::Forbidden);
-        assert_matches!(regions.target(lane, at(u64::MAX), 64), Target::Forbidden);
-        assert_matches!(regions.target(other, at(0), 8), Target::Forbidden);
+        assert!(matches!(regions.target(lane, at(0), 64), Target::Memory(_)));
+        assert!(matches!(regions.target(lane, at(1), 64), Target::Forbidden));
+        assert!(matches!(regions.target(lane, at(u64::MAX), 64), Target::Forbidden));
+        assert!(matches!(regions.target(other, at(0), 8), Target::Forbidden));
 
         regions.withdraw_lane(lane);
-        assert_matches!(regions.target(lane, at(0), 8), Target::Withdrawn);
+        assert!(matches!(regions.target(lane, at(0), 8), Target::Withdrawn));
 
         for never_exposed in [RegionId(0), RegionId(2)] {
             let to = RemoteSpan { region: never_exposed, offset: 0 };
-            assert_matches!(regions.target(lane, to, 8), Target::Forbidden);
+            assert!(matches!(regions.target(lane, to, 8), Target::Forbidden));
         }
     }
 }

@@ -333,7 +333,7 @@ impl<'a> Explorer<'a> {
 fn agreed(root: usize, first: &Reply, replies: &[&Reply]) -> Result<Vec<Observed>, String> {
     let known: Vec<_> = replies.iter().filter_map(|reply| reply.observed.as_ref()).collect();
     let are_same = replies.iter().all(|reply| reply.status == first.status)
-        && known.windows(2).all(|pair| pair[0] == pair[1]);
+        && known.array_windows().all(|[one, next]| one == next);
     match are_same {
         true => Ok(known.first().map_or_else(Vec::new, |observed| (*observed).clone())),
         false => Err(format!("root {root} has two replies: {replies:?}")),

@@ -207,7 +207,7 @@ mod tests {
     fn a_root_outlasts_an_outage_of_minutes_and_soon_notices_its_end() {
         for random in [0, 12_345_678_901, u128::MAX] {
             let times = attempt_times(Limits::of(None), random);
-            let pauses = || times.windows(2).map(|pair| pair[1] - pair[0]);
+            let pauses = || times.array_windows().map(|[one, next]| next - one);
             assert!(pauses().max().unwrap() <= PAUSE_MAX_NS);
             let first_pauses = pauses().take(8).sum::<u64>();
             assert!(first_pauses < 2 * SECOND, "the end of a short outage is noticed at once");

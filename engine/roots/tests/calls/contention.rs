@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use halfmoon::{App, Ctx, Function, Table};
 use halfmoon_client::AppendRequest;
-use halfmoon_client::testing::World;
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::{Invoke, Invoked};
 use halfmoon_roots::describe;

@@ -14,10 +14,9 @@ use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
-use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
-use super::{BINARY, Gate, TestEngine, assert_parked, keyed, returned};
+use super::{Gate, TestEngine, assert_parked, keyed, returned};
 
 pub(super) const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
 

@@ -1,7 +1,7 @@
 //! Transactions with thousands of objects.
 
 use halfmoon::{App, Ctx, Function, Result, Table};
-use halfmoon_client::testing::{ENGINE, World};
+use halfmoon_client::testing::ENGINE;
 use halfmoon_wire::Incarnation;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_WRITES_MAX, narrow};
@@ -148,24 +148,35 @@ fn a_call_with_an_old_seed_keeps_its_limits() {
 }
 
 #[test]
-fn batched_writes_are_wide() {
-    let write_all = |ctx: &mut Ctx, input: &[u8]| {
-        keys(input).iter().rev().try_for_each(|key| ctx.write("own", key, key))?;
-        let values = ctx.read_many("own", &keys(input))?;
-        Ok(values.iter().flatten().flat_map(|value| value.to_vec()).collect())
-    };
-    let function = Function::new("f", write_all).batched();
-    let mut engine = TestEngine::new(App::new().table("own").function_with(function));
-    assert_eq!(engine.result("f", "1", b"2000"), keys(b"2000").concat());
+fn batched_writes_are_wide_unless_their_call_has_an_old_seed() {
+    for has_old_seed in [true, false] {
+        let gate = Gate::default();
+        let at_gate = gate.clone();
+        let write_all = move |ctx: &mut Ctx, input: &[u8]| {
+            ctx.side_effect(Vec::new)?;
+            at_gate.pass();
+            keys(input).iter().rev().try_for_each(|key| ctx.write("own", key, key))?;
+            let values = ctx.read_many("own", &keys(input))?;
+            Ok(values.iter().flatten().flat_map(|value| value.to_vec()).collect())
+        };
+        let function = Function::new("f", write_all).batched();
+        let mut engine = TestEngine::new(App::new().table("own").function_with(function));
+        let _caller = engine.invoke(keyed("f", "1", b"2000"));
+        engine.until_at_gate(&gate, 1);
+        let mut engine = if has_old_seed { engine.killed_with_old_seeds() } else { engine };
+        gate.open();
+        assert_eq!(engine.result("f", "1", b"2000"), keys(b"2000").concat());
 
-    let longest = engine.entries().iter().map(|entry| entry.writes().count()).max();
-    assert!(longest > Some(narrow::WRITES_MAX), "{longest:?}");
+        let longest = engine.entries().iter().map(|entry| entry.writes().count()).max();
+        assert_eq!(longest > Some(narrow::WRITES_MAX), !has_old_seed, "{longest:?}");
+        assert!(longest > Some(1), "the writes are not batched");
+    }
 }
 
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        ("OldCallIsWide", a_call_that_has_begun_before_the_upgrade_keeps_its_limits),
-        ("OldCallIsWide", batched_writes_are_wide_once_all_nodes_know_such_records),
+        ("OldCallIsWide", a_call_with_an_old_seed_keeps_its_limits),
+        ("OldCallIsWide", batched_writes_are_wide_unless_their_call_has_an_old_seed),
     ]);
 }

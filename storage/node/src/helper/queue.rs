@@ -80,7 +80,6 @@ impl TaskQueue {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
     use std::sync::mpsc::{Sender, channel};
 
     use halfmoon_log::SegmentId;
@@ -123,9 +122,9 @@ mod tests {
         });
         assert_eq!(queue.arrived.len(), 2, "a dropped segment does not end the pause");
 
-        assert_matches!(queue.take(), Some(Task::Recycle(..)));
-        assert_matches!(queue.take(), Some(Task::Prepare(..)));
-        assert_matches!(queue.take(), Some(Task::RecordAllState));
+        assert!(matches!(queue.take(), Some(Task::Recycle(..))));
+        assert!(matches!(queue.take(), Some(Task::Prepare(..))));
+        assert!(matches!(queue.take(), Some(Task::RecordAllState)));
     }
 
     #[test]
@@ -134,9 +133,9 @@ mod tests {
         (0..100).for_each(|id| sender.send(Task::Recycle(LogKind::Log, SegmentId(id))).unwrap());
         sender.send(Task::Prepare(LogKind::Log, SegmentId(101), Fill::Zeros)).unwrap();
 
-        assert_matches!(queue.take(), Some(Task::Prepare(..)));
+        assert!(matches!(queue.take(), Some(Task::Prepare(..))));
         for expected in 0..100 {
-            assert_matches!(queue.take(), Some(Task::Recycle(_, id)) if id.0 == expected);
+            assert!(matches!(queue.take(), Some(Task::Recycle(_, id)) if id.0 == expected));
         }
     }
 

@@ -672,7 +672,7 @@ mod tests {
         let mut pauses = [1, 2, 3].map(|node| first_pause(node, 1000));
         pauses.sort_unstable();
         let longest = FOLD_EVERY / FOLD_DELAY_DIVISOR;
-        assert!(pauses.windows(2).all(|pair| pair[1] - pair[0] > longest / 5), "{pauses:?}");
+        assert!(pauses.array_windows().all(|[one, next]| *next - *one > longest / 5), "{pauses:?}");
         assert!(pauses[2] < longest);
 
         assert_eq!([1, 2, 3].map(|node| first_pause(node, FOLD_AFTER_BYTES)), [Duration::ZERO; 3]);

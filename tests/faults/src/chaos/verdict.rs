@@ -17,7 +17,7 @@ pub(super) fn print_counts(stage: &Stage, driver: &Driver<'_>, began: Duration) 
 
     let answers = stage.answers();
     let times = [&[began], &answers[..], &[stage.now()]].concat();
-    let gap = times.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max();
+    let gap = times.array_windows().map(|[one, next]| next.saturating_sub(*one)).max();
     let gap_s = gap.unwrap_or_default().as_secs_f64();
     println!("answers: {}; longest time without one {gap_s:.1} s", answers.len());
 }

@@ -1,6 +1,5 @@
 //! Tests of the reactor. Most of them run with each backend.
 
-use std::assert_matches;
 use std::io::Write as _;
 use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
@@ -89,7 +88,7 @@ fn when_a_write_fails_the_buffer_comes_back_with_the_error() {
         reactor.start(user, 1, Op::Write { file, buffer, len, offset, durable });
         let done = next_done(&mut reactor, user);
         assert_eq!(done.result.unwrap_err().kind(), io::ErrorKind::StorageFull);
-        assert_matches!(done.op, Op::Write { buffer, .. } if buffer.len() == BLOCK_BYTES);
+        assert!(matches!(done.op, Op::Write { buffer, .. } if buffer.len() == BLOCK_BYTES));
     }
 }
 

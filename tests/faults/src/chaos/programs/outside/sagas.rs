@@ -114,7 +114,9 @@ fn flaw(saga: &Saga, book: &SagaBook) -> Option<&'static str> {
         Some("has sent a payment too often")
     } else if !is_settled {
         Some("is neither done nor undone")
-    } else if greeted.is_empty() || greeted.windows(2).any(|pair| pair[1] - pair[0] < KEY_LASTS) {
+    } else if greeted.is_empty()
+        || greeted.array_windows().any(|[one, next]| *next - *one < KEY_LASTS)
+    {
         Some("has not spawned one call under a valid key")
     } else {
         None
