@@ -114,11 +114,12 @@ impl Client {
         }
     }
 
-    /// Cancels a put. If it was inherited, an earlier attempt may have written and noted an undo call. So
-    /// it is parked again if its table is adopted, and needs force.
+    /// Cancels a put. It uses force only where the manual asks for that: the put's table is adopted, its engine
+    /// has died, and a cancel has left it parked.
     async fn end_put(&mut self, root: InstanceId) {
         let was_cancelled = self.work.nudged.borrow().contains(&(root, 0));
-        if was_cancelled && self.is_parked(root).await {
+        let may_be_inherited = self.work.ledger.borrow().is_past_eviction(root);
+        if was_cancelled && may_be_inherited && self.is_parked(root).await {
             self.ask(|reply| Command::ForceCancel(root, reply)).await;
         } else if self.cancel(root).await {
             self.work.nudged.borrow_mut().insert((root, 0));

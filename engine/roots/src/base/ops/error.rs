@@ -40,12 +40,12 @@ pub(crate) enum OpsError {
     BusyObject,
     #[error(
         "table {0} was adopted after this call began. The call may have run in the earlier cluster, and \
-         would then overwrite newer values. Resume it if it has not, or cancel it"
+         would then overwrite newer values. Resume it if it has not, or cancel it with --force"
     )]
     Adopted(String),
     #[error(
-        "table {0} was dropped and declared in another way after this call began. Cancel the call, and \
-         retry it"
+        "table {0} was dropped and declared in another way after this call began. Cancel the call with \
+         --force, and retry it"
     )]
     Renewed(String),
 }
