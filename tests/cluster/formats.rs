@@ -3,10 +3,13 @@
 //! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
 //! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several
 //! parts, and large values in kept segments. From version 6 on, they have packed results. From version 7
-//! on, there are patches, and programs in C and C++. `formats/write.sh` makes them.
+//! on, there are patches, and programs in C and C++. From version 9 on, there are [feeds, and calls that have
+//! read and written](reads). `formats/write.sh` makes them.
 //!
-//! Engines decline the programs before version 7, so the tests deploy today's builds in their place. For the
+//! Engines decline the programs before version 9, so the tests deploy today's builds in their place. For the
 //! bundles, `ffi/python/tests/test_formats.py` does that.
+
+mod reads;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -20,6 +23,7 @@ use halfmoon_cluster::http::Reply;
 
 use crate::backup::restore;
 use crate::books;
+use crate::native::{compile, has_programs};
 use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, example, halfmoon, post, skip, text};
 use crate::tables::{set_protocol, until_protocol_is};
@@ -33,6 +37,10 @@ fn unpack(version: u32, scratch: &Scratch) -> Option<PathBuf> {
     let has_xz = Command::new("xz").arg("--version").output().is_ok();
     if !has_xz || !cfg!(target_arch = "x86_64") {
         skip("formats", "it needs xz, and a processor that runs x86-64 functions");
+        return None;
+    }
+
+    if (7..FIRST_THAT_RUNS).contains(&version) && !has_programs("formats", &["cc", "c++"]) {
         return None;
     }
 
@@ -59,7 +67,7 @@ async fn answer(dev: &Dev, function: &str, input: &str, key: Option<&str>) -> St
 }
 
 /// The first version whose programs still run.
-const FIRST_THAT_RUNS: u32 = 7;
+const FIRST_THAT_RUNS: u32 = 9;
 /// The first version whose journals have the inputs of calls.
 const FIRST_WITH_INPUTS: u32 = 5;
 
@@ -78,6 +86,16 @@ async fn replace_programs(dev: &Dev, version: u32) {
     until("the SDK in the status", async || status().await.problems.iter().any(names_sdk)).await;
 
     dev.deploy(&example("each_kind"));
+    if version >= 7 {
+        let deploy = |program: &str, namespace| {
+            run(dev, &["deploy", program, "--namespace", namespace, "--replace"]);
+        };
+        let scratch = Scratch::new();
+        deploy(&example("order_book"), "rust");
+        deploy(&compile("c++", "examples/order_book.cpp", &["-std=c++17"], &scratch), "cpp");
+        deploy(&compile("cc", "ffi/c/template/app.c", &["ffi/c/template/main.c"], &scratch), "c");
+    }
+    // This comes last, because its schedule then runs all the times that it has missed.
     if version >= 3 {
         let drawn = objects(dev, "waits/drawn").await;
         for name in ["order/before", "early/before", "suspended", "running"] {
@@ -115,7 +133,7 @@ async fn check(dev: &Dev, visits: u32) {
 fn check_format(version: u32) {
     let scratch = Scratch::new();
     let Some(root) = unpack(version, &scratch) else { return };
-    check_cluster(version, &root, version < FIRST_THAT_RUNS);
+    check_cluster(version, &root, Source::Directory);
 }
 
 /// The keys and values of a table, as texts.
@@ -236,14 +254,22 @@ async fn check_native_programs(dev: &Dev, restarts: u64) {
     assert_eq!(answer(dev, "c.count", "home", None).await, (2 + restarts).to_string());
 }
 
+/// What a cluster was made of.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Directory,
+    /// The test has restored the backup, and has replaced its programs where that is needed.
+    Backup,
+}
+
 /// Checks the cluster in the folder `data` of an archive.
-fn check_cluster(version: u32, root: &Path, needs_programs: bool) {
+fn check_cluster(version: u32, root: &Path, source: Source) {
     let data = root.join("data");
     // `formats/write.sh` has counted three visits itself, and one in a detached root.
     for visits in [4, 5] {
         let dev = start(&data);
         block_on(async {
-            if needs_programs && visits == 4 {
+            if version < FIRST_THAT_RUNS && source == Source::Directory && visits == 4 {
                 replace_programs(&dev, version).await;
             }
             // The unfinished call goes on, with the random numbers that it had.
@@ -259,6 +285,9 @@ fn check_cluster(version: u32, root: &Path, needs_programs: bool) {
             }
             if version >= 7 {
                 check_native_programs(&dev, u64::from(visits - 4)).await;
+            }
+            if version >= 9 && visits == 4 {
+                reads::check(&dev, root, source).await;
             }
             for number in (1..=24).filter(|_| version >= 5) {
                 let name = format!("large-{number}");
@@ -327,6 +356,11 @@ fn a_cluster_of_the_eighth_release_opens_and_parks_none_of_its_sleepers() {
 }
 
 #[test]
+fn a_cluster_of_the_ninth_release_opens_with_its_feeds_and_the_reads_of_its_sleepers() {
+    check_format(9);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -361,6 +395,11 @@ fn a_backup_of_the_eighth_release_is_restored_with_its_sleepers() {
     check_backup(8);
 }
 
+#[test]
+fn a_backup_of_the_ninth_release_is_restored_with_its_feeds_and_the_reads_of_its_sleepers() {
+    check_backup(9);
+}
+
 fn check_backup(version: u32) {
     let scratch = Scratch::new();
     let Some(root) = unpack(version, &scratch) else { return };
@@ -383,5 +422,5 @@ fn check_backup(version: u32) {
         answer(&dev, "forget", "gone", None).await;
     });
     assert!(dev.stop());
-    check_cluster(version, &root, false);
+    check_cluster(version, &root, Source::Backup);
 }

@@ -6,6 +6,7 @@
 # HALFMOON is the program of a release. The folder PROGRAMS has these, made with the SDKs of that release:
 #
 #     each_kind, each_wait        from ../functions
+#     each_read                   from ../functions
 #     order_book, order_book_cpp  from examples
 #     visits                      from app.c and main.c of ffi/c/template
 #     each_wait.zip               the bundle of ffi/python/tests/apps/each_wait.py
@@ -79,18 +80,39 @@ start waits.rounds rounds 1
 start waits.saga given-up 1
 start waits.saga retrying 99
 until_status '.suspended.waiting == 10 and .suspended.retrying == 1 and .suspended.failed == 1'
-until=$(($(date +%s) + 60))
+
+"$halfmoon" deploy --server "$server" --namespace reads "$programs/each_read"
+# The feeds begin with the deployment, so this cursor is before all their commits.
+for table in counts wide; do
+    { curl -sN "$server/v1/tables/reads%2F$table/changes" || true; } | sed -n 's/^id: //p;T;q' >"$cluster/cursor-$table"
+done
+call reads.add_to_all null
+for name in calm crossed; do start reads.keep "$name" "\"$name\""; done
+start reads.keep_batched batched '"batched"'
+start reads.add_slowly slow null
+sleep 1
+call reads.add '"slow"'
+until_status '.suspended.waiting == 14'
+call reads.add '"crossed"'
+
+until=$(($(date +%s) + 150))
 start waits.draw delayed '"delayed"' -H "halfmoon-start-at: $(date -u -d "@$until" +%FT%TZ)"
 start waits.stuck suspended "[\"suspended\",$until]"
-until_status '.suspended.waiting == 11 and .suspended.retrying == 2'
+until_status '.suspended.waiting == 15 and .suspended.retrying == 2'
 until [ "$("$halfmoon" table export waits/beats --server "$server" | wc -l)" -ge 2 ]; do sleep 1; done
 
 # What was written so far moves to the state store. The rest stays in the log, which unfinished calls hold.
 until_status '.log.records < 6'
+# This call holds the log until its first checkpoint.
+start reads.run_until long "$until"
+until "$halfmoon" table get reads/counts long/before --server "$server"; do sleep 0.2; done
+until_status ".safe_point > $(curl -s "$server/v1/status" | jq .applied)"
 start waits.stuck running "[\"running\",$until]"
 until "$halfmoon" table get waits/drawn running --server "$server"; do sleep 0.2; done
 # So one book has its last patch in the log, and the other one in the state store.
 enter rust 40 49
+# So it is with the two wide records.
+call reads.add_to_all null
 curl -s "$server/v1/functions/draw/start" -H 'Idempotency-Key: order-3' -d "$until"
 echo "$until" >"$cluster/until"
 until curl -s "$server/v1/invocations" | grep -q 'too early'; do sleep 0.1; done
@@ -112,6 +134,6 @@ done
 # An engine unpacks a bundle again if it has to.
 chmod -R u+w "$cluster/data"
 rm -rf "$cluster"/data/*.log "$cluster"/data/engine-*/binaries
-tar --sort=name --owner=0 --group=0 --numeric-owner -C "$cluster" -cf - backup data until |
+tar --sort=name --owner=0 --group=0 --numeric-owner -C "$cluster" -cf - backup cursor-counts cursor-wide data until |
     xz --lzma2=preset=9e,dict="$WINDOW" >"$file"
 ls -l "$file"

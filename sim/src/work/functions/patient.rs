@@ -114,8 +114,8 @@ impl Client {
         }
     }
 
-    /// Cancels a put. It uses force only where the manual asks for that: the put's table is adopted, its engine
-    /// has died, and a cancel has left it parked.
+    /// Cancels a put. It uses force only where the manual asks for that: the put's table is adopted, its
+    /// engine has died, and a cancel has left it parked.
     async fn end_put(&mut self, root: InstanceId) {
         let was_cancelled = self.work.nudged.borrow().contains(&(root, 0));
         let may_be_inherited = self.work.ledger.borrow().is_past_eviction(root);
