@@ -130,16 +130,16 @@ fn describe_lane(lane: &Lane) -> String {
     }
 }
 
-/// Says whose requests an engine takes, and what is encrypted. Releases before 0.9.0 do not tell.
-fn describe_protection(status: &Status) -> Option<String> {
+/// Says whose requests an engine takes, and what is encrypted.
+fn describe_protection(status: &Status) -> String {
     let known = [
         (Clients::WithToken, "requests need a token"),
         (Clients::OwnUser, "serves only its own user and root"),
         (Clients::Anybody, "serves anybody who reaches it"),
     ];
-    let clients = status.clients.as_ref()?;
+    let clients = &status.clients;
     let clients = known.iter().find(|it| it.0 == *clients).map_or(clients.as_str(), |it| it.1);
-    let lanes = match (status.tls?, status.rdma_allowed?) {
+    let lanes = match (status.tls, status.rdma_allowed) {
         (false, _) => "lanes are not encrypted".to_owned(),
         (true, false) => "all lanes are encrypted, and none uses RDMA".to_owned(),
         (true, true) => {
@@ -147,7 +147,7 @@ fn describe_protection(status: &Status) -> Option<String> {
             format!("lanes over RDMA ({lanes}) are not encrypted, and all others are")
         }
     };
-    Some(format!("{clients}; {lanes}"))
+    format!("{clients}; {lanes}")
 }
 
 /// Describes how much of the log is not trimmed, and names the invocation that has long kept it from being
@@ -186,7 +186,7 @@ fn describe(status: &Status, shows_lanes: bool) -> Vec<String> {
     ));
     lines.push(describe_log_size(&status.log));
     lines.push(format!("durability {}; {}", status.durability, status.backend));
-    lines.extend(describe_protection(status));
+    lines.push(describe_protection(status));
     if shows_lanes {
         lines.push(describe_transports(&status.transport));
         lines.extend(status.transport.lanes.iter().map(describe_lane));
@@ -306,6 +306,7 @@ mod tests {
                 ],
             },
             "durability": "flush", "backend": "uring",
+            "clients": "own_user", "tls": false, "rdma_allowed": true,
         });
 
         let expected = [
@@ -314,6 +315,7 @@ mod tests {
             "  12 records of 2 KiB are not trimmed; \
              invocation 7a (order) on engine 2 has held the log for 70 s",
             "durability flush; uring",
+            "serves only its own user and root; lanes are not encrypted",
             "tcp or unix: 1 lanes, 80 bytes written; rdma: 5 lanes, 9 bytes written",
             "  to sequencer 10 over rdma",
             "  to storage 2 over tcp: there is none",
@@ -326,14 +328,14 @@ mod tests {
         ];
         let status = from_value(answer).unwrap();
         assert_eq!(describe(&status, true), expected);
-        assert_eq!(describe(&status, false), [&expected[..4], &expected[7..]].concat());
+        assert_eq!(describe(&status, false), [&expected[..5], &expected[8..]].concat());
 
         let protection = |rdma_allowed| {
-            let (clients, tls) = (Some(Clients::WithToken), Some(true));
-            describe_protection(&Status { clients, tls, rdma_allowed, ..status.clone() }).unwrap()
+            let (clients, tls) = (Clients::WithToken, true);
+            describe_protection(&Status { clients, tls, rdma_allowed, ..status.clone() })
         };
-        assert!(protection(Some(true)).contains("a token; lanes over RDMA (5) are not encrypted"));
-        assert!(protection(Some(false)).contains("all lanes are encrypted"));
+        assert!(protection(true).contains("a token; lanes over RDMA (5) are not encrypted"));
+        assert!(protection(false).contains("all lanes are encrypted"));
 
         let roots = (0..100).rev().map(|cursor| Root { cursor, ..Root::default() }).collect();
         let lines = describe_roots(&Status { roots, ..Status::default() });

@@ -76,7 +76,7 @@ impl Survey {
 
     fn add(&mut self, status: &Status, view: Option<Nodes>) {
         let engine = End::Node(NodeRole::Engine, status.node);
-        self.has_tls = status.tls == Some(true);
+        self.has_tls = status.tls;
         if let Some(polling) = &status.polling {
             let pinning =
                 status.processor.map_or("not pinned".to_owned(), |it| format!("on processor {it}"));

@@ -6,7 +6,6 @@ mod credentials;
 mod error;
 mod feed;
 mod keys;
-mod release;
 mod request;
 mod servers;
 mod spread;
@@ -105,8 +104,8 @@ impl Client {
     }
 
     /// Sends a request, and waits for its answer. The engines are tried one after the other, until one shows
-    /// within seconds that it is there, and is not too old for the request. A request that an engine may have
-    /// received is never sent again: only the caller knows whether that is safe.
+    /// within seconds that it is there. A request that an engine may have received is never sent again: only
+    /// the caller knows whether that is safe.
     pub async fn send<T>(&self, request: &Request<T>) -> Result<T, Error> {
         self.try_send(request).await.map_err(|failure| failure.error)
     }
@@ -125,8 +124,8 @@ impl Client {
         let mut has_looked_up = broken!(ClientKeepsOldAddress);
         let mut slow = None;
         loop {
-            // An engine that is too old or not trusted runs, so this says more than one that is down.
-            let has_met_one = matches!(reason, NotSent::Insecure { .. } | NotSent::TooOld { .. });
+            // An engine that is not trusted runs, so this says more than one that is down.
+            let has_met_one = matches!(reason, NotSent::Insecure { .. });
             let (index, patience) = match next_untried(&servers, first, &tried) {
                 Some((index, true)) if servers.len() == 1 && !has_met_one => {
                     (index, Patience::Sole)
@@ -160,9 +159,6 @@ impl Client {
                 slow.get_or_insert_with(|| Arc::clone(&server));
             }
             if !has_met_one {
-                if matches!(why, NotSent::TooOld { .. }) {
-                    prefer(index);
-                }
                 reason = why;
             }
             tried.push(server);

@@ -24,7 +24,7 @@ pub const APPENDS: &str = "halfmoon-appends";
 /// In an answer: the number of these appends, by kind.
 pub const APPENDS_BY_KIND: &str = "halfmoon-appends-by-kind";
 /// In an answer with `function_failed`: `true` if the function has called this error expected. It is missing
-/// if the call had ended before the request. Releases before 0.9.0 do not say it.
+/// if the call had ended before the request.
 pub const EXPECTED_ERROR: &str = "halfmoon-expected-error";
 /// In the answer with the description of the API: the newest lane version that the engine knows.
 pub const LANE_VERSION: &str = "halfmoon-lane-version";

@@ -7,7 +7,7 @@ mod stopwatch;
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -98,8 +98,6 @@ pub struct Client {
     server: Server,
     idle: Mutex<Vec<Idle>>,
     links: Links,
-    /// The lane version that the server has last named; 0 if it was never asked.
-    pub(crate) lane_version: AtomicU16,
     /// Whether the id of a call has ever followed from its key at this server.
     pub(crate) has_id_followed: AtomicBool,
     /// Until then, the server gets calls without the key in their path.
@@ -217,7 +215,6 @@ impl Client {
             server: server.into(),
             idle: Mutex::new(Vec::new()),
             links: Links::default(),
-            lane_version: AtomicU16::new(0),
             has_id_followed: AtomicBool::new(false),
             checked_until: Mutex::new(None),
             trusted_until: Mutex::new(None),

@@ -7,7 +7,7 @@ pub const INVOKE: &str = "/v1/functions/{name}/invoke";
 /// `POST`: calls a function, and waits until the call is durable.
 pub const START: &str = "/v1/functions/{name}/start";
 /// `POST`: like [`INVOKE`], with the idempotency key in hexadecimal digits. A proxy may strip a header or a
-/// query, but passes on the path. Releases before 0.9.0 lack it.
+/// query, but passes on the path.
 pub const INVOKE_WITH_KEY: &str = "/v1/functions/{name}/keys/{key}/invoke";
 /// `POST`: the same for [`START`].
 pub const START_WITH_KEY: &str = "/v1/functions/{name}/keys/{key}/start";

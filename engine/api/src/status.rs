@@ -106,14 +106,11 @@ pub struct Status {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub processor: Option<u64>,
     /// Whether lanes over TCP are encrypted. Those over RDMA never are.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tls: Option<bool>,
-    /// Whether the engine's lanes may use RDMA. Releases before 0.9.0 do not say it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rdma_allowed: Option<bool>,
-    /// Whose requests the engine takes. Releases before 0.9.0 do not say it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub clients: Option<Clients>,
+    pub tls: bool,
+    /// Whether the engine's lanes may use RDMA.
+    pub rdma_allowed: bool,
+    /// Whose requests the engine takes.
+    pub clients: Clients,
     /// The protections of the sandbox, each as a text.
     pub sandbox: Vec<String>,
 }

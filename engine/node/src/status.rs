@@ -42,9 +42,9 @@ pub(crate) fn complete(
     if let [only] = halfmoon_reactor::pinning::allowed()[..] {
         status.processor = Some(only as u64);
     }
-    status.tls = Some(constants.has_tls);
-    status.rdma_allowed = Some(constants.is_rdma_allowed);
-    status.clients = Some(constants.clients.clone());
+    status.tls = constants.has_tls;
+    status.rdma_allowed = constants.is_rdma_allowed;
+    status.clients = constants.clients.clone();
     status.sandbox = constants.sandbox.clone();
 }
 

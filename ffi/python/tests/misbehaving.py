@@ -39,7 +39,7 @@ class Request:
 
 
 class Server:
-    """An `engine` is of an earlier release, and its function returns its input."""
+    """The function of an `engine` returns its input. A proxy before it drops the ids of requests."""
 
     def __init__(self, kind: str = "engine", answer: dict[str, Any] | None = None) -> None:
         self._socket = socket.socket()
@@ -55,6 +55,8 @@ class Server:
         # The requests that have got the fixed answer.
         self.answered: list[Request] = []
         self.answer, self._kind, self._trouble = answer, kind, ""
+        # Whether a path with a key gets the refusal of a proxy in place of that answer.
+        self.refuses_key_paths = False
         # Each connection, with its last answer.
         self._connections: dict[socket.socket, bytes] = {}
         # The connections before this one get no answers.
@@ -124,11 +126,10 @@ class Server:
         if request.path == PROBE:
             self.probes += 1
             return _plain("200 OK", '{"status":"ready"}')
-        if request.path == "/v1/openapi.json":
-            return _plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
         if self.answer:
             self.answered.append(request)
-            return _fill(self.answer, request)
+            is_refused = self.refuses_key_paths and "/keys/" in request.path
+            return _plain("404 No", "") if is_refused else _fill(self.answer, request)
         if self._trouble == "moves and shows a page":
             self.lost.append(request.path)
             return _plain("200 OK", "<h1>We have moved</h1>")
@@ -170,10 +171,8 @@ class Gateway(Server):
         answer: tuple[int, object] = 200, 4
         if self._is_dead:
             return ""
-        if in_path and "new paths" in self._strips:
+        if in_path and "key paths" in self._strips:
             return _plain("403 No", "")
-        if in_path and "release" in self._strips:
-            return _plain("404 No", json.dumps(error("no_such_path")))
         if self._first == "is relayed" and self._effects:
             answer = 401, error("unauthorized")
         elif request.function != "f":

@@ -95,9 +95,7 @@ def test_only_the_answer_of_an_engine_to_this_request_counts(kind: type[AnyClien
 
 
 @each_client
-def test_the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count(
-    kind: type[AnyClient],
-) -> None:
+def test_an_unnamed_answer_about_a_call_with_another_key_does_not_count(kind: type[AnyClient]) -> None:
     with Server() as server, contextlib.closing(kind(server.address, retry_for=0)) as client:
         for answered in (case["id"] for case in CASES["ids"]):
             head = ["200 OK", f"halfmoon-instance: {answered}", "halfmoon-cursor: 9"]

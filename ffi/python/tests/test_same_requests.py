@@ -10,7 +10,7 @@ import pytest
 
 import halfmoon as hm
 from conftest import ROOT
-from halfmoon import _http
+from halfmoon import _http, _keys
 from halfmoon._exchanges import Running
 from halfmoon._ids import id_of
 from halfmoon._keys import CHECK
@@ -81,8 +81,10 @@ def test_all_clients_send_the_same_requests(
 ) -> None:
     # Requests have the time that is left.
     monkeypatch.setattr(time, "monotonic", lambda: 0.0)
+    monkeypatch.setattr(_keys, "PROXY_PAUSE_S", 0.0)
     for case in REQUESTS:
         with Server(answer=REFUSAL) as server:
+            server.refuses_key_paths = True
             client = kind(server.address, token="hm_1", namespace=case.get("namespace"), spread=spread)
             with contextlib.closing(client), pytest.raises((hm.ApiError, hm.Unknown, ValueError)):
                 run(case, client)

@@ -2,8 +2,8 @@
 //!
 //! - A1. Each request has an id of its own. An engine names that id in its answer, with the status and the
 //!   length. An answer that names anything else does not count.
-//! - A2. A proxy may drop the id. Then an answer counts only if it has
-//!   the form that all releases give to such a request.
+//! - A2. A proxy may drop the id, from the request or from the answer. Then an answer counts only if it has
+//!   the form that an engine gives to such a request.
 //! - A3. Such an answer has to be about the right call. The id of a call follows from its function and its
 //!   key. A proxy may rewrite those, so this is asked of a server only once one of its ids has followed.
 //!
@@ -189,7 +189,7 @@ fn is_error(reply: &Reply) -> bool {
 
 /// An answer in JSON.
 pub(super) trait Document: DeserializeOwned {
-    /// Keys that it has in all releases. Without them, any object would parse.
+    /// Keys that it always has. Without them, any object would parse.
     const KEYS: &[&str];
 }
 
@@ -263,11 +263,6 @@ pub(super) fn is_health(reply: &Reply) -> bool {
 pub(super) fn is_metrics(reply: &Reply) -> bool {
     let mut lines = reply.body.split(|byte| *byte == b'\n');
     lines.any(|line| line.starts_with(b"halfmoon_")) && has_length(reply)
-}
-
-/// The description of the API.
-pub(super) fn is_description(reply: &Reply) -> bool {
-    reply.header(header::LANE_VERSION).is_some() || has_keys(reply, &["openapi"])
 }
 
 fn has_keys(reply: &Reply, keys: &[&str]) -> bool {

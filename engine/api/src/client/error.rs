@@ -93,19 +93,6 @@ pub enum NotSent {
         /// The reason, in which "it" is the server.
         why: String,
     },
-    /// The engine is of an earlier release, and would skip a part of the request.
-    #[error(
-        "the engine at {address} is of an earlier release, and would skip a part of the request: that needs \
-         lane version {needs}, and it knows {knows}. Finish the upgrade first"
-    )]
-    TooOld {
-        /// The first such engine.
-        address: SocketAddr,
-        /// The newest lane version that the engine knows.
-        knows: u16,
-        /// The lane version that the request needs.
-        needs: u16,
-    },
     /// The request cannot be written as HTTP. The text says why.
     #[error("malformed request: {0}")]
     Malformed(String),

@@ -1,7 +1,7 @@
 //! Brings the idempotency key of a call to the engine. A call that loses its key runs each time it is sent.
 //!
 //! - K1. A call has its key in its path, which no proxy strips.
-//! - K2. Engines before 0.9.0 do not know that path, and a proxy may refuse it. Such a server gets the key in
+//! - K2. A proxy may pass on only the paths that it knows, and refuse that one. Such a server gets the key in
 //!   a header and in the query, but only after a *key check*. That is the call of a function that does not
 //!   exist. The id in its refusal has to follow from its key.
 //!
@@ -15,17 +15,18 @@ use halfmoon_wire::broken;
 
 use super::answers::{PASS_ON, follows};
 use super::error::{Failure, Proxy};
-use super::release::pause_for_proxy;
 use super::{Error, Request};
 use crate::http::{self, Patience, Reply, RequestError};
 use crate::{ErrorCode, header, path};
 
-/// The function of a key check, and its key. All releases name an id when they refuse it.
+/// The function of a key check, and its key. An engine names an id when it refuses the call.
 const CHECK: &str = "halfmoon-checks-that-keys-arrive";
 /// How long a key check may take. The engine needs one answer of the sequencer for it.
 const CHECK_WITHIN: Duration = Duration::from_secs(5);
-/// How long a key check counts. Then the client tries the path again, because the engine may be upgraded.
+/// How long a key check counts. Then the client tries the path again, because the proxy may pass it now.
 const CHECK_LASTS: Duration = Duration::from_secs(60);
+/// The pause before and after a key check. A proxy that limits the rate counts each request.
+const PROXY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The path of a call with the key in it (K1). `plain` is its path without the key.
 pub(super) fn path_with_key(plain: &str, key: &str) -> String {
@@ -36,16 +37,16 @@ pub(super) fn path_with_key(plain: &str, key: &str) -> String {
     path
 }
 
-/// The answer with which a server has refused the path of a request, if it has.
+/// The answer with which a proxy has refused the path of a request, if it has.
 pub(super) fn refusal_of_path(reply: &Result<Reply, RequestError>) -> Option<&Reply> {
-    match reply {
-        Ok(reply) if reply.status == ErrorCode::NoSuchPath.status() => {
-            (Error::of_reply(reply).code() == Some(&ErrorCode::NoSuchPath)).then_some(reply)
-        }
-        Err(RequestError::Foreign { reply, .. }) if matches!(reply.status.as_u16(), 403 | 404) => {
-            Some(reply)
-        }
-        Ok(_) | Err(_) => None,
+    let Err(RequestError::Foreign { reply, .. }) = reply else { return None };
+    matches!(reply.status.as_u16(), 403 | 404).then_some(reply)
+}
+
+/// Waits before the next request if a proxy has left its name in this answer.
+async fn pause_for_proxy(reply: &Reply) {
+    if reply.names_proxy() {
+        tokio::time::sleep(PROXY_PAUSE).await;
     }
 }
 
@@ -57,7 +58,7 @@ impl http::Client {
     }
 
     /// Makes a key check in the namespace of a function (K2). Before the `refusal`, a proxy may have given
-    /// the call to a later engine. So if the check fails, the outcome of the call is unknown.
+    /// the call to an engine. So if the check fails, the outcome of the call is unknown.
     pub(super) async fn check_keys(
         &self,
         function: &str,

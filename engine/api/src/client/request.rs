@@ -15,7 +15,6 @@ use super::answers::{
 };
 use super::error::Failure;
 use super::keys::{path_with_key, refusal_of_path};
-use super::release::OF_0_9;
 use super::{Error, NotSent};
 use crate::access::Access;
 use crate::functions::{
@@ -62,9 +61,7 @@ pub struct Request<T> {
     headers: Vec<(String, String)>,
     body: Bytes,
     timeout: Duration,
-    /// The lane version that an engine has to know, because an older one would skip a part of the request.
-    needs: u16,
-    /// Recognizes a success of an engine that does not name the request.
+    /// Recognizes a success from which a proxy has dropped the id of the request.
     form: Form,
     /// Reads an answer whose status is a success.
     read: fn(&Reply) -> serde_json::Result<T>,
@@ -103,12 +100,7 @@ impl<T> Request<T> {
         read: fn(&Reply) -> serde_json::Result<T>,
     ) -> Self {
         let (headers, body) = (Vec::new(), Bytes::new());
-        Self { method, path, headers, body, timeout: ANSWER_WITHIN, needs: 0, form, read }
-    }
-
-    /// Sends the request only to an engine that knows this lane version.
-    fn needs_lane_version(self, needs: u16) -> Self {
-        Self { needs, ..self }
+        Self { method, path, headers, body, timeout: ANSWER_WITHIN, form, read }
     }
 
     /// Sets how long the client waits for the whole answer. The default is 20 s, for a deployment 120 s, and
@@ -145,8 +137,8 @@ impl<T> Request<T> {
     /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
     /// does not know.
     pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
-        let Self { method, path, headers, body, timeout, needs, form, .. } = self;
-        Request { method, path, headers, body, timeout, needs, form, read: json }
+        let Self { method, path, headers, body, timeout, form, .. } = self;
+        Request { method, path, headers, body, timeout, form, read: json }
     }
 
     /// Whether the request can have an effect.
@@ -188,7 +180,6 @@ impl Request<Outcome> {
     /// error `had_effects`, which names them.
     pub fn retry(id: &str) -> Self {
         Self::new(Method::POST, path::fill(path::RETRY, id), is_outcome, outcome)
-            .needs_lane_version(OF_0_9)
     }
 
     /// Repeats such an invocation even if it has had effects. Its function makes them again.
@@ -224,7 +215,7 @@ impl Request<Outcome> {
         self.header(header::CURSOR, cursor)
     }
 
-    /// Lets the call see everything that was acknowledged to any client. Since 0.9.0, that is the default.
+    /// Lets the call see everything that was acknowledged to any client. That is the default.
     pub fn linearizable(self) -> Self {
         self.header(header::CONSISTENCY, "linearizable")
     }
@@ -567,14 +558,12 @@ impl http::Client {
         request: &Request<T>,
         patience: Patience,
     ) -> Result<Reply, Failure> {
-        let Request { path, timeout, needs, .. } = request;
+        let path = &request.path;
         // Engines drop empty parts of a path. Without its name, the request would be another one.
         if path.contains("//") || path.contains("/?") || path.ends_with('/') {
             let why = "the name or id is empty".to_owned();
             return Err(Error::NotSent(NotSent::Malformed(why)).into());
         }
-
-        self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout), patience).await?;
 
         if let Some((function, key)) = request.keyed_call()
             && !key.is_empty()
@@ -632,7 +621,7 @@ fn json<T: DeserializeOwned>(reply: &Reply) -> serde_json::Result<T> {
     serde_json::from_slice(&reply.body)
 }
 
-/// Reads an invocation whose result has come as a text. Otherwise, earlier engines would round its numbers.
+/// Reads an invocation whose result has come as a text. So no parser has rounded its numbers.
 fn exact_invocation(reply: &Reply) -> serde_json::Result<Invocation> {
     let mut invocation: Invocation = json(reply)?;
     if let Progress::Finished { end: Ok(output), .. } = &mut invocation.progress

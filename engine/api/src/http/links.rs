@@ -6,7 +6,7 @@
 //! - P2. After a silence, a link with requests under way has to answer a ping again. An idle one is replaced.
 //! - P4. After a failure or a 503, a link is *retired*: it finishes its requests, and gets no further ones.
 //!
-//! Engines before 0.9.0 and many proxies do not speak HTTP/2. They get HTTP/1.1.
+//! Many proxies do not speak HTTP/2. They get HTTP/1.1.
 
 use std::io;
 use std::pin::Pin;

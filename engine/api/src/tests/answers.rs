@@ -1,56 +1,63 @@
 //! The types against the answers of other releases.
 
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_value, json};
 
 use crate::functions::{Deployment, Functions};
 use crate::invocations::{Invocation, Invocations, Output, Progress, State};
-use crate::status::{Health, Status};
-use crate::tables::{Protocol, TableSet, Tables};
-use crate::{ErrorAnswer, ErrorCode, path};
+use crate::status::Status;
+use crate::tables::{Protocol, Tables};
+use crate::{ErrorCode, Problem};
 
-/// An answer that an engine has given.
-#[derive(Deserialize)]
-struct Saved {
-    about: String,
-    path: String,
-    status: u16,
-    answer: Value,
+/// Parses a document as some type, and writes it again.
+type Rewrite = fn(&Value) -> Value;
+
+fn rewrite_as<T: Serialize + DeserializeOwned>(document: &Value) -> Value {
+    json!(T::deserialize(document).unwrap_or_else(|error| panic!("{error}: {document}")))
 }
 
-/// Answers with the keys of release 0.2.0.
-fn saved() -> Vec<Saved> {
-    let saved: Vec<Saved> = serde_json::from_str(include_str!("answers-0.2.0.json")).unwrap();
-    assert!(!saved.is_empty());
-    saved
+/// The forms of an invocation. They are read and written by hand.
+fn invocations() -> [Value; 9] {
+    let ended = |key: &str, end: Value| json!({ "id": "7a", "status": "finished", "state": "finished", "cursor": 9, key: end });
+    [
+        json!({ "id": "7a", "status": "accepted" }),
+        json!({ "id": "7a", "status": "running" }),
+        json!({
+            "id": "7a", "status": "running", "state": "retrying", "function": "f", "attempts": 2,
+            "here": true, "trouble": "away", "next_in_ms": 5, "ends_in_ms": 60,
+        }),
+        json!({
+            "id": "7a", "status": "parked", "state": "parked", "function": "f", "attempts": 2,
+            "engine": 21, "error": { "code": "parked", "message": "away", "hint": "resume it" },
+        }),
+        ended("result", json!({ "n": [1, 2.5] })),
+        ended("result", Value::Null),
+        ended("result_text", json!("hello")),
+        ended("result_bytes", json!([255, 0])),
+        ended("error", json!({ "code": "function_failed", "message": "sold out" })),
+    ]
 }
 
-impl Saved {
-    /// Parses a document as the type of this answer, and writes it again.
-    fn rewrite(&self, document: &Value) -> Value {
-        fn as_type<T: Serialize + DeserializeOwned>(document: &Value) -> Value {
-            json!(T::deserialize(document).unwrap_or_else(|error| panic!("{error}: {document}")))
-        }
-
-        match self.path.as_str() {
-            _ if self.status >= 400 => as_type::<ErrorAnswer>(document),
-            path::INVOKE
-            | path::START
-            | path::INVOCATION
-            | path::RESUME
-            | path::CANCEL
-            | path::RETRY => as_type::<Invocation>(document),
-            path::INVOCATIONS => as_type::<Invocations>(document),
-            path::DEPLOY => as_type::<Deployment>(document),
-            path::FUNCTIONS => as_type::<Functions>(document),
-            path::TABLES => as_type::<Tables>(document),
-            path::TABLE => as_type::<TableSet>(document),
-            path::STATUS => as_type::<Status>(document),
-            path::HEALTH => as_type::<Health>(document),
-            other => panic!("no type for {other}"),
-        }
-    }
+/// Answers as an engine writes them. Their lists have an entry with the defaults.
+fn samples() -> Vec<(Rewrite, Value)> {
+    let short: [(Rewrite, Value); _] = [
+        (rewrite_as::<Problem>, json!({ "code": "forbidden", "hint": "ask" })),
+        (rewrite_as::<Deployment>, json!({ "functions": [{}], "tables": [{}] })),
+        (rewrite_as::<Functions>, json!({ "functions": [{}] })),
+        (rewrite_as::<Invocations>, json!({ "invocations": [{}], "unanswered": [{}] })),
+        (rewrite_as::<Tables>, json!({ "tables": [{ "switches": [{}], "load": {} }] })),
+        (
+            rewrite_as::<Status>,
+            json!({
+                "sequencers": [{}], "roots": [{}], "takeovers": [{}], "workers": [{}],
+                "log": { "held_by": {} }, "transport": { "lanes": [{}] },
+            }),
+        ),
+    ];
+    let mut all = Vec::from(short.map(|(rewrite, short)| (rewrite, rewrite(&short))));
+    all.extend(invocations().map(|it| (rewrite_as::<Invocation> as Rewrite, it)));
+    all
 }
 
 /// The pointers to all objects in a document that have fixed keys.
@@ -71,38 +78,25 @@ fn objects(value: &Value, pointer: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_answers_of_0_2_0_parse_and_are_written_as_they_were() {
-    for saved in saved() {
-        assert_eq!(saved.rewrite(&saved.answer), saved.answer, "{}: {}", saved.path, saved.about);
-        if saved.status >= 400 {
-            let ErrorAnswer { error } = from_value(saved.answer).unwrap();
-            assert!(!matches!(error.code, ErrorCode::Other(_)), "{error:?}");
-            assert_eq!(error.code.status(), saved.status, "{error:?}");
-        }
-    }
-}
-
-#[test]
-fn a_key_of_a_later_release_is_skipped_in_every_object() {
-    for saved in saved() {
-        for pointer in objects(&saved.answer, "") {
-            let mut later = saved.answer.clone();
+fn an_answer_is_written_as_it_was_read_and_a_key_of_a_later_release_is_skipped() {
+    for (rewrite, answer) in samples() {
+        assert_eq!(rewrite(&answer), answer);
+        for pointer in objects(&answer, "") {
+            let mut later = answer.clone();
             later.pointer_mut(&pointer).unwrap()["of_a_later_release"] = json!([{ "a": 1 }]);
-            assert_eq!(saved.rewrite(&later), saved.answer, "{}: {pointer}", saved.about);
+            assert_eq!(rewrite(&later), answer, "{pointer}");
         }
     }
 }
 
 #[test]
-fn an_answer_parses_whichever_key_an_earlier_release_lacks() {
-    for saved in saved() {
-        // A body without the key `error` is not an engine's error.
-        let pointers = objects(&saved.answer, "").into_iter();
-        for pointer in pointers.filter(|pointer| saved.status < 400 || !pointer.is_empty()) {
-            for key in saved.answer.pointer(&pointer).unwrap().as_object().unwrap().keys() {
-                let mut earlier = saved.answer.clone();
-                earlier.pointer_mut(&pointer).unwrap().as_object_mut().unwrap().remove(key);
-                assert!(saved.rewrite(&earlier).is_object(), "{}: {pointer}/{key}", saved.about);
+fn an_answer_parses_whichever_key_it_lacks() {
+    for (rewrite, answer) in samples() {
+        for pointer in objects(&answer, "") {
+            for key in answer.pointer(&pointer).unwrap().as_object().unwrap().keys() {
+                let mut short = answer.clone();
+                short.pointer_mut(&pointer).unwrap().as_object_mut().unwrap().remove(key);
+                assert!(rewrite(&short).is_object(), "{answer}: {pointer}/{key}");
             }
         }
     }

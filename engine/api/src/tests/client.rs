@@ -52,7 +52,7 @@ async fn answer(listener: &TcpListener, head: &str, body: &str) -> String {
     request
 }
 
-/// Like [`answer`], but as a proxy or an earlier engine, which do not name the request.
+/// Like [`answer`], but as a proxy, which does not name the request.
 async fn answer_plainly(listener: &TcpListener, head: &str, body: &str) -> String {
     let (stream, request) = accept(listener).await;
     write_answer(stream, head, body).await;
@@ -331,45 +331,6 @@ async fn a_malformed_request_is_not_sent() {
     for error in errors {
         assert!(matches!(error, Error::NotSent(NotSent::Malformed(_))), "{error:?}");
     }
-}
-
-#[tokio::test]
-async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
-    let description = r#"{"openapi":"3.1.0"}"#;
-    let too_old = ("200 OK\r\nhalfmoon-lane-version: 12", description);
-    let ((old, first), (new, second)) = (listen().await, listen().await);
-
-    let request = Request::retry("7a").answer_as::<serde_json::Value>();
-    for new_enough in [
-        ("200 OK\r\nhalfmoon-lane-version: 13", description),
-        ("403 Forbidden", "a proxy hides the path"),
-    ] {
-        let client = Client::from(first);
-        let (refused, _) =
-            tokio::join!(client.send(&request), answer_plainly(&old, too_old.0, too_old.1));
-        assert!(matches!(refused, Err(Error::NotSent(NotSent::TooOld { .. }))), "{refused:?}");
-
-        let engines = async {
-            answer_plainly(&old, too_old.0, too_old.1).await;
-            assert!(
-                answer_plainly(&new, new_enough.0, new_enough.1)
-                    .await
-                    .starts_with("GET /v1/openapi")
-            );
-            assert!(answer(&new, "200 OK", "{}").await.starts_with("POST"));
-        };
-        let client = client_of([first, second]);
-        tokio::join!(client.send(&request), engines).0.unwrap();
-    }
-}
-
-#[tokio::test]
-async fn the_page_of_a_proxy_is_not_taken_for_an_earlier_engine() {
-    let (listener, address) = listen().await;
-    let (client, request) = (Client::from(address), Request::retry("7a"));
-    let page = answer_plainly(&listener, "200 OK", "<h1>Back soon</h1>");
-    let error = tokio::join!(client.send(&request), page).0.unwrap_err();
-    assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");
 }
 
 #[tokio::test]

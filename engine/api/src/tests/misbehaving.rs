@@ -2,17 +2,19 @@
 //! cases, which are in `misbehaving.json`.
 //!
 //! Each of its `answers` is given to the requests in `to`, or else to all. `{id}`, `{key}`, `{call}` and
-//! `{length}` are filled in. `framing` replaces the header with the length. "Earlier" means before 0.7.0.
+//! `{length}` are filled in. `framing` replaces the header with the length. "Unnamed" means that a
+//! proxy has dropped the header that names the request.
 //!
-//! Its `ids` are those that an engine of 0.6.0 has given to calls.
+//! Its `ids` are those that a real engine has given to calls.
 //!
 //! In each of its `networks`, a client makes one call, and then four at once. `then` says what the engine
 //! does after that. The client is idle for `idle_ms`, and makes the same calls again. At most one request
 //! may get no answer of an engine.
 //!
 //! In each of its `routes`, a new client makes one call, which has to have one effect. A gateway `strips`
-//! the `headers` or the `query` of requests, or the headers of the `answer`. `first` says what follows when
-//! the call has had its effect. `second` is what a second gateway strips, if there is one.
+//! the `headers` or the `query` of requests, or the headers of the `answer`. With `key paths`, it refuses a
+//! path with a key. `first` says what follows when the call has had its effect. `second` is what a second
+//! gateway strips, if there is one.
 //!
 //! Its `proxies` are settings of a real nginx, behind which the cases run again. `loses` says why a call may
 //! then be unknown.
@@ -135,7 +137,7 @@ fn only_the_answer_of_an_engine_to_this_request_counts() {
 }
 
 #[test]
-fn the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count() {
+fn an_unnamed_answer_about_a_call_with_another_key_does_not_count() {
     let (ids, server) = (cases().ids, Server::new(Kind::Engine));
     let client = Client::from(server.address);
     for Id { id: answered, .. } in &ids {
@@ -146,38 +148,6 @@ fn the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count(
             let found = block_on(client.send(&Request::invocation_by_key(function, key)));
             assert_eq!([called.is_ok(), found.is_ok()], [id == answered; 2], "{key}: {answered}");
         }
-    }
-}
-
-#[test]
-fn the_saved_answers_of_0_2_0_count() {
-    let saved: Vec<Value> = serde_json::from_str(include_str!("answers-0.2.0.json")).unwrap();
-    for saved in saved {
-        let (path, document) = (saved["path"].as_str().unwrap(), &saved["answer"]);
-        let id = document["id"].as_str().unwrap_or("7a");
-        let request: Request<Value> = match path.rsplit('/').next().unwrap() {
-            "healthz" => Request::health().answer_as(),
-            "deploy" => Request::deploy("", &DeployQuery::default()).answer_as(),
-            "functions" => Request::functions().answer_as(),
-            "tables" => Request::tables().answer_as(),
-            "{name}" => Request::set_table("t", &Default::default()).answer_as(),
-            "status" => Request::status().answer_as(),
-            "nodes" => Request::nodes().answer_as(),
-            "invocations" => Request::invocations(&Default::default()).answer_as(),
-            "invoke" | "start" => Request::invoke("f", "").answer_as(),
-            "retry" => Request::retry(id).answer_as(),
-            "{id}" | "cancel" | "resume" => Request::invocation(id).answer_as(),
-            other => panic!("{other}"),
-        };
-
-        let mut head = vec![format!("{} Saved", saved["status"])];
-        if path.contains("{id}") || path.starts_with("/v1/functions/") {
-            head.push(format!("halfmoon-instance: {id}"));
-        }
-        let server = Server::new(Kind::Engine);
-        server.answer_with(&head, document);
-        let result = block_on(Client::from(server.address).send(&request));
-        assert!(matches!(result, Ok(_) | Err(Error::Answered(_))), "{path}: {result:?}");
     }
 }
 
@@ -264,7 +234,7 @@ fn each_planted_bug_is_found() {
         ("AnyFormCounts", only_the_answer_of_an_engine_to_this_request_counts),
         (
             "AnswerAboutOtherCallCounts",
-            the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count,
+            an_unnamed_answer_about_a_call_with_another_key_does_not_count,
         ),
         ("ClientSendsNoProbe", || run("the first engine hangs")),
         ("ClientProbesEachConnection", probes_are_rare),
@@ -273,8 +243,8 @@ fn each_planted_bug_is_found() {
             run("a balancer keeps connections to an engine that cannot serve");
         }),
         ("KeyNotInPath", || routes::run("a gateway without keys dies with its first call")),
-        ("KeyOnlyInHeader", || routes::run("earlier: the key is only in the query")),
-        ("KeysAreTakenToPass", || routes::run("earlier: no key arrives")),
+        ("KeyOnlyInHeader", || routes::run("no key paths: the key is only in the query")),
+        ("KeysAreTakenToPass", || routes::run("no key paths: no key arrives")),
         ("RelayedRefusalIsBelieved", || routes::run("a proxy has tried another engine before")),
         ("ClientKeepsOldAddress", || run("a name moves, and its old address has a page")),
     ]);

@@ -2,8 +2,8 @@
 
 A1. Each request has an id of its own. An engine names that id in its answer, with the status and the length.
     An answer that names anything else does not count.
-A2. A proxy may drop the id. Then an answer counts only if it has the
-    form that all releases give to such a request.
+A2. A proxy may drop the id, from the request or from the answer. Then an answer counts only if it has the
+    form that an engine gives to such a request.
 A3. Such an answer has to be about the right call. The id of a call follows from its function and its key. A
     proxy may rewrite those, so this is asked of a server only once one of its ids has followed.
 

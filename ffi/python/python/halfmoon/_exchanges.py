@@ -141,7 +141,7 @@ class Cluster:
                 return _result_of(status)
             if time.monotonic() >= end:
                 return None
-            # An engine answers early if the call is tried again, and one of an earlier release always does.
+            # An engine answers early if the call is tried again, or if many clients wait.
             yield min(pause_s, max(end - time.monotonic(), 0.0))
             pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
@@ -297,7 +297,7 @@ def _result_of(status: dict[str, Any]) -> bytes:
         raise (Parked if status["state"] == "parked" else _verdict_of(problem))(problem["message"])
     if "result_text" in status:
         return str(status["result_text"]).encode()
-    # An engine of an earlier release parses a result that is JSON.
+    # A proxy may strip the query. Without `exact`, a result in JSON does not come as a text.
     return bytes(status["result_bytes"]) if "result_bytes" in status else encode_json(status.get("result"))
 
 

@@ -1,7 +1,7 @@
 """Brings the idempotency key of a call to the engine. A call that loses its key runs each time it is sent.
 
 K1. A call has its key in its path, which no proxy strips.
-K2. Engines before 0.9.0 do not know that path, and a proxy may refuse it. Such a server gets the key in a
+K2. A proxy may pass on only the paths that it knows, and refuse that one. Such a server gets the key in a
     header and in the query, but only after a *key check*. That is the call of a function that does not exist.
     The id in its refusal has to follow from its key.
 
@@ -16,11 +16,11 @@ from dataclasses import replace
 from halfmoon._answers import INSTANCE, PASS_ON, Answer, follows
 from halfmoon._http import KEY, NoAnswer, Request, Server
 
-# The function of a key check, and its key. All releases name an id when they refuse it.
+# The function of a key check, and its key. An engine names an id when it refuses the call.
 CHECK = "halfmoon-checks-that-keys-arrive"
 # The seconds that a key check may take. The engine needs one answer of the sequencer for it.
 CHECK_WITHIN_S = 5.0
-# The seconds for which a key check counts. Then the client tries the path again: the engine may be upgraded.
+# The seconds for which a key check counts. Then the client tries the path again: the proxy may pass it now.
 CHECK_LASTS_S = 60.0
 # The seconds between a refusal and the key check. A proxy that limits the rate counts both.
 PROXY_PAUSE_S = 1.0
@@ -36,22 +36,15 @@ class Keys:
         if call.headers[KEY] and time.monotonic() >= self._checked_until.get(call.server, -math.inf):
             answer = yield replace(call, has_key_in_path=True)
             assert answer is not None
-            if not _refuses_path(answer):
+            if isinstance(answer, Answer) or answer.status not in (403, 404):
                 return answer
-            if isinstance(answer, NoAnswer) or answer.names_proxy():
-                yield PROXY_PAUSE_S
+            yield PROXY_PAUSE_S
             if failure := (yield from _check(call)):
                 return failure
             self._checked_until[call.server] = time.monotonic() + CHECK_LASTS_S
         answer = yield call
         assert answer is not None
         return answer
-
-
-def _refuses_path(answer: Answer | NoAnswer) -> bool:
-    if isinstance(answer, NoAnswer):
-        return answer.status in (403, 404)
-    return answer.status == 404 and b'"no_such_path"' in answer.body
 
 
 def _check(call: Request) -> Generator[Request, Answer | NoAnswer | None, Answer | NoAnswer | None]:
@@ -69,5 +62,5 @@ def _check(call: Request) -> Generator[Request, Answer | NoAnswer | None, Answer
         return answer
     cause = f"a proxy probably strips the key, or the header {INSTANCE}; {PASS_ON}"
     why = f"keys are not known to reach an engine at {call.server}: {cause}"
-    # Before its refusal, a proxy may have given the call to a later engine.
+    # Before its refusal, a proxy may have given the call to an engine.
     return NoAnswer(why, was_sent=True, is_distorted=True)

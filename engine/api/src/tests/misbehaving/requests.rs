@@ -1,8 +1,9 @@
 //! What clients send. `requests.json` has a case for each operation and option that Python has, too.
 //!
 //! A client with a token does `do` for the function, table or id `name` (by default `f`), with the input `2`
-//! and the key `key` (by default `k`). Its server knows no path, but passes the key check. The client's first
-//! requests have to be those of `sends`. Besides its `headers`, each has exactly the usual ones.
+//! and the key `key` (by default `k`). Its proxy refuses keys in paths. Its engine knows no path, but passes
+//! the key check. The client's first requests have to be those of `sends`. Besides its `headers`, each has
+//! exactly the usual ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -105,6 +106,7 @@ fn all_clients_send_the_same_requests() {
         for is_spread in [false, true] {
             let server = Server::new(Kind::Engine);
             server.answer_with(&head, &json!({ "error": { "code": "no_such_path" } }));
+            server.refuse_key_paths();
             let client = Client::new(&server.address.to_string(), &credentials).unwrap();
             block_on(run(case, if is_spread { client.spread() } else { client }));
 

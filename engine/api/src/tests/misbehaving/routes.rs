@@ -38,10 +38,8 @@ enum Part {
     Query,
     Answer,
     /// The gateway refuses a path with a key.
-    #[serde(rename = "new paths")]
-    NewPaths,
-    /// The engine is of a release that does not know such a path.
-    Release,
+    #[serde(rename = "key paths")]
+    KeyPaths,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -110,10 +108,8 @@ impl Gateway {
         let error = |code| json!({ "error": { "code": code, "message": "no token" } });
         let (status, body) = if self.is_dead {
             return None;
-        } else if in_path.is_some() && !passes(Part::NewPaths) {
+        } else if in_path.is_some() && !passes(Part::KeyPaths) {
             return Some(plain("403 No\r\nconnection: close", ""));
-        } else if in_path.is_some() && !passes(Part::Release) {
-            return Some(plain("404 No\r\nconnection: close", &error("no_such_path").to_string()));
         } else if self.first == First::IsRelayed && !effects.is_empty() {
             (401, error("unauthorized"))
         } else if request.function() != "f" {

@@ -25,11 +25,11 @@ const PAGES_MAX: usize = 3;
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Kind {
-    /// An engine of an earlier release, whose function returns its input.
+    /// An engine whose function returns its input. A proxy drops the ids of requests, and speaks no HTTP/2.
     Engine,
-    /// The same behind a proxy that hangs up on probes.
+    /// The same, and the proxy hangs up on probes.
     Strict,
-    /// The same behind a proxy that never gets round to probes.
+    /// The same, and the proxy never gets round to probes.
     Queuing,
     Refusing,
     /// It drops all packets.
@@ -78,6 +78,7 @@ struct State {
     answers_from: usize,
     is_strict: bool,
     is_queuing: bool,
+    refuses_key_paths: bool,
     /// The requests that have got the fixed answer.
     answered: Vec<Request>,
     /// The paths of the requests that no engine has answered.
@@ -126,6 +127,11 @@ impl Server {
     pub(super) fn answer_with(&self, head: &[impl ToString], body: &Value) {
         let (head, body) = (head.iter().map(ToString::to_string).collect(), body.to_string());
         self.state.lock().unwrap().answer = Some(Answer { head, body, ..Answer::default() });
+    }
+
+    /// A path with a key gets the refusal of a proxy in place of the fixed answer.
+    pub(super) fn refuse_key_paths(&self) {
+        self.state.lock().unwrap().refuses_key_paths = true;
     }
 
     pub(super) fn begin(&self, trouble: Trouble) {
@@ -211,7 +217,7 @@ fn serve(
     let mut reader = BufReader::new(stream);
     while let Some(request) = read_request(&mut reader) {
         let (mut state, is_probe) = (shared.lock().unwrap(), request.path == PROBE);
-        // The server hangs up on the preface of HTTP/2, as an earlier engine does, unless it hangs.
+        // The server hangs up on the preface of HTTP/2, unless it hangs.
         if request.method == "PRI" && state.answers_from == usize::MAX {
             state.lost.push(request.path);
             drop(state);
@@ -221,12 +227,12 @@ fn serve(
         }
         state.probes += usize::from(is_probe);
         let answer = if let Some(answer) = &state.answer {
-            if request.path != "/v1/openapi.json" {
-                let answer = fill(answer, &request);
-                state.answered.push(request);
-                return stream.write_all(answer.as_bytes());
-            }
-            plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
+            let answer = match state.refuses_key_paths && request.path.contains("/keys/") {
+                true => plain("404 No\r\nconnection: close", ""),
+                false => fill(answer, &request),
+            };
+            state.answered.push(request);
+            return stream.write_all(answer.as_bytes());
         } else if number < state.answers_from && state.trouble == Some(Trouble::Refuses) {
             state.lost.push(request.path);
             match state.lost.len() {
