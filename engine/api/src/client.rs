@@ -8,6 +8,7 @@ mod feed;
 mod keys;
 mod request;
 mod servers;
+mod sizes;
 mod spread;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, RandomState};
@@ -95,8 +96,9 @@ impl Client {
         Self { spread: Some((Mutex::new(spread), Instant::now())), ..self }
     }
 
-    /// Lets all requests to an engine share one connection with HTTP/2. Without this, each request under way
-    /// has a connection of its own. So it has at a server that does not speak HTTP/2.
+    /// Lets the requests to an engine share a connection with HTTP/2, and further ones if that is full.
+    /// Without this, each request under way has a connection of its own. So it has at a server that does not
+    /// speak HTTP/2.
     #[must_use]
     pub fn multiplex(self) -> Self {
         self.servers.multiplex();
@@ -111,6 +113,7 @@ impl Client {
     }
 
     pub(crate) async fn try_send<T>(&self, request: &Request<T>) -> Result<T, Failure> {
+        request.check_form()?;
         let mut servers = self.servers.current();
         let chosen = self.choose(request, servers.len());
         let first = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
@@ -155,6 +158,9 @@ impl Client {
                 prefer(index + usize::from(failure.error.is_of_engine()));
                 return Err(failure);
             };
+            if why.is_of_request() {
+                return Err(Error::NotSent(why).into());
+            }
             if why.is_silent_probe() {
                 slow.get_or_insert_with(|| Arc::clone(&server));
             }

@@ -41,6 +41,13 @@ use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 const IDLE_MAX: usize = 512;
 /// The longest body of an answer. The longest result takes half of this as an array of numbers in JSON.
 const ANSWER_MAX_BYTES: usize = 128 * 1024 * 1024;
+/// The longest head of a request that an engine takes.
+const HEAD_MAX_BYTES: usize = 32 * 1024;
+/// What HTTP/2 counts for each header besides its name and its value. HTTP/1.1 needs less.
+const HEADER_EXTRA_BYTES: usize = 32;
+/// HTTP/2 has the method, the scheme and the path in headers, too. This is their size without the path.
+const FIRST_LINE_BYTES: usize =
+    ":methodPOST:schemehttps:path:authority".len() + 3 * HEADER_EXTRA_BYTES;
 /// The most bytes of a body that an error quotes.
 const QUOTED_MAX_BYTES: usize = 1024;
 /// The name of the client. Without one, an engine may take the request of a proxy for that of a browser.
@@ -190,6 +197,9 @@ pub enum RequestError {
     /// The request itself is malformed.
     #[error("malformed request: {0}")]
     Malformed(hyper::http::Error),
+    /// An engine would refuse a head of so many bytes. The request was not sent.
+    #[error("the head of the request has {0} bytes; at most {HEAD_MAX_BYTES} are allowed")]
+    LongHead(usize),
 }
 
 /// A request.
@@ -233,7 +243,7 @@ impl Client {
         self.server.address
     }
 
-    /// Lets all requests share one connection with HTTP/2, if the server speaks that.
+    /// Lets all requests share connections with HTTP/2, if the server speaks that.
     pub(crate) fn multiplex(&self) {
         self.links.are_wanted.store(true, Ordering::Relaxed);
     }
@@ -400,9 +410,11 @@ impl Client {
     }
 
     fn build(&self, call: Call<'_>) -> Result<Request<Full<Bytes>>, RequestError> {
+        let path = [&self.server.prefix, call.path].concat();
+        let first_line_len = FIRST_LINE_BYTES + path.len();
         let mut request = Request::builder()
             .method(call.method)
-            .uri([&self.server.prefix, call.path].concat())
+            .uri(path)
             .header(HOST, self.server.host.as_str());
         for (name, value) in call.headers {
             request = request.header(*name, value.as_bytes());
@@ -418,7 +430,11 @@ impl Client {
         if let Some(authorization) = &self.server.authorization {
             request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| authorization.clone());
         }
-        Ok(request)
+
+        let head_len = (request.headers().iter()).fold(first_line_len, |sum, (name, value)| {
+            sum + name.as_str().len() + value.len() + HEADER_EXTRA_BYTES
+        });
+        if head_len > HEAD_MAX_BYTES { Err(RequestError::LongHead(head_len)) } else { Ok(request) }
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {

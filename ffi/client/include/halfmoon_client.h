@@ -42,7 +42,8 @@ extern "C" {
 /* Too much is under way, and the call was not begun. Take an answer, and submit it again. */
 #define HM_CLIENT_FULL 5
 
-/* An argument breaks the rules of this header, and the call was not begun. */
+/* An argument breaks the rules of this header, and the call was not begun. If an engine would refuse its
+ * size, hm_client_submit takes the call, and its answer has this status. */
 #define HM_CLIENT_INVALID 6
 
 /* The default of calls_max: as many calls as an engine takes on one connection. */
@@ -78,7 +79,7 @@ typedef struct hm_client_request {
     const char *function;
     /* The idempotency key, of 1 to 256 bytes. All requests to one function with the same key are one call. */
     const char *key;
-    /* The input of the function. */
+    /* The input of the function, of 8 MiB at most. */
     const void *input;
     /* Its number of bytes. */
     size_t input_len;
@@ -98,7 +99,7 @@ typedef struct hm_client_answer {
     const uint8_t *data;
     /* Its number of bytes. */
     size_t len;
-    /* With HM_CLIENT_ERROR, the code of the error, such as "function_failed". Otherwise empty. */
+    /* With HM_CLIENT_ERROR or an invalid size, the code of the error, such as "too_large". Otherwise empty. */
     const char *code;
     /* What has happened, for people. Empty with HM_CLIENT_OK. */
     const char *message;

@@ -28,7 +28,8 @@ pub const HM_CLIENT_UNKNOWN: i32 = 3;
 pub const HM_CLIENT_NOT_SENT: i32 = 4;
 /// Too much is under way, and the call was not begun. Take an answer, and submit it again.
 pub const HM_CLIENT_FULL: i32 = 5;
-/// An argument breaks the rules of this header, and the call was not begun.
+/// An argument breaks the rules of this header, and the call was not begun. If an engine would refuse its
+/// size, hm_client_submit takes the call, and its answer has this status.
 pub const HM_CLIENT_INVALID: i32 = 6;
 
 /// The default of calls_max: as many calls as an engine takes on one connection.
@@ -65,7 +66,7 @@ pub struct hm_client_request {
     pub function: *const c_char,
     /// The idempotency key, of 1 to 256 bytes. All requests to one function with the same key are one call.
     pub key: *const c_char,
-    /// The input of the function.
+    /// The input of the function, of 8 MiB at most.
     pub input: *const c_void,
     /// Its number of bytes.
     pub input_len: usize,
@@ -86,7 +87,7 @@ pub struct hm_client_answer {
     pub data: *const u8,
     /// Its number of bytes.
     pub len: usize,
-    /// With HM_CLIENT_ERROR, the code of the error, such as "function_failed". Otherwise empty.
+    /// With HM_CLIENT_ERROR or an invalid size, the code of the error, such as "too_large". Otherwise empty.
     pub code: *const c_char,
     /// What has happened, for people. Empty with HM_CLIENT_OK.
     pub message: *const c_char,

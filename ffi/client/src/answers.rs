@@ -6,11 +6,11 @@ use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use halfmoon_api::{Error, Outcome};
+use halfmoon_api::{Error, NotSent, Outcome};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::sync::Notify;
 
-use crate::{HM_CLIENT_ERROR, HM_CLIENT_NOT_SENT, HM_CLIENT_OK};
+use crate::{HM_CLIENT_ERROR, HM_CLIENT_INVALID, HM_CLIENT_NOT_SENT, HM_CLIENT_OK};
 use crate::{HM_CLIENT_RUNNING, HM_CLIENT_UNKNOWN};
 
 /// How a call has ended. [`hm_client_answer`](crate::hm_client_answer) describes the fields.
@@ -37,6 +37,7 @@ impl Answer {
             }
             Err(Error::Answered(reply)) => (HM_CLIENT_ERROR, reply.id, Bytes::new()),
             Err(Error::Unknown { id, .. }) => (HM_CLIENT_UNKNOWN, id, Bytes::new()),
+            Err(Error::NotSent(NotSent::Size(_))) => (HM_CLIENT_INVALID, None, Bytes::new()),
             Err(Error::NotSent(_)) => (HM_CLIENT_NOT_SENT, None, Bytes::new()),
         };
         Self {

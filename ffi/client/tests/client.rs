@@ -1,5 +1,5 @@
 //! The client through the functions that C sees. It runs the cases that all clients share, with their
-//! servers. Those speak HTTP/1.1, except for nginx, which speaks only HTTP/2 here.
+//! servers. Those speak HTTP/1.1. Only the proxy of `streams` and nginx speak HTTP/2 here.
 #![expect(clippy::unwrap_used, reason = "tests")]
 #![expect(clippy::undocumented_unsafe_blocks, reason = "the tests keep the rules of the header")]
 
@@ -16,13 +16,15 @@ mod routes;
 #[path = "../../../engine/api/src/tests/misbehaving/server.rs"]
 #[expect(dead_code, reason = "the file is shared with other tests")]
 mod server;
+#[path = "../../../engine/api/src/tests/misbehaving/streams.rs"]
+mod streams;
 
 use std::ffi::{CStr, CString};
 use std::os::fd::BorrowedFd;
 use std::ptr::{null, null_mut};
 use std::time::Duration;
 
-use cases::{Answer, GIVE_UP_AFTER, KEY, Network, block_on, cases};
+use cases::{Answer, GIVE_UP_AFTER, KEY, Network, Size, block_on, cases};
 use halfmoon_api as client;
 use halfmoon_c_client::*;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -186,6 +188,40 @@ fn a_client_recovers_after_one_short_timeout() {
             thread.spawn_scoped(scope, || run_in(case)).unwrap();
         }
     });
+}
+
+#[test]
+fn a_stream_that_has_left_was_sent_and_calls_that_wait_block_no_other() {
+    for case in cases().streams {
+        let proxy = streams::Proxy::start(&case);
+        let client = Client::of_servers([proxy.address.into()]);
+        for number in 0..case.waiting {
+            let (request, _texts) = request("f", &number.to_string(), streams::WAITS);
+            assert_eq!(unsafe { hm_client_submit(client.0, &request) }, HM_CLIENT_OK);
+        }
+        proxy.wait_for(case.waiting, &case);
+
+        // This deadline leaves no time for a second request.
+        let ended = client.call_within(("f", KEY, "2"), 1);
+        let is = match ended.status {
+            HM_CLIENT_OK => "success",
+            HM_CLIENT_UNKNOWN => "unknown",
+            HM_CLIENT_NOT_SENT => "not sent",
+            _ => panic!("{ended:?}"),
+        };
+        proxy.check(&case, is);
+    }
+}
+
+#[test]
+fn a_client_refuses_what_an_engine_would_refuse_by_its_size() {
+    for case in cases().sizes.into_iter().filter(|case| case.operation == "call") {
+        let (server, [name, key, input, _]) = (Size::server(), case.parts());
+        let ended = client_of(&server).call_within((&name, &key, &input), 0);
+        let status = if case.code.is_some() { HM_CLIENT_INVALID } else { HM_CLIENT_ERROR };
+        assert_eq!(ended.status, status, "{case:?}");
+        case.check(&server, &ended.code, &ended.message);
+    }
 }
 
 #[test]

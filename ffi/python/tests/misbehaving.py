@@ -67,7 +67,7 @@ class Server:
         if kind == "silent":
             _drop_packets(self._socket)
         if kind != "refusing":
-            self._socket.listen()
+            self._socket.listen(socket.SOMAXCONN)
             threading.Thread(target=self._accept, daemon=True).start()
 
     def __enter__(self) -> "Server":

@@ -16,6 +16,7 @@ import halfmoon as hm
 from conftest import ROOT
 from halfmoon._answers import Answer
 from halfmoon._exchanges import Cluster
+from halfmoon._http import NoAnswer
 from halfmoon._ids import id_of
 
 DOUBLE = hm.Function("double", int, int)
@@ -123,6 +124,15 @@ def test_unknown_is_never_reported_as_failed(
         server.script = [HANG_UP, later]
         with pytest.raises(hm.Unknown, match="with the key 'order-17'"):
             call(f"{server.address},{server.address}", retry_for=0, key="order-17")
+
+
+def test_a_call_whose_path_a_proxy_has_refused_may_have_run() -> None:
+    exchange = Cluster("127.0.0.1:1", None, None, 0).start("f", b"", None, None)
+    next(exchange)
+    assert isinstance(exchange.send(NoAnswer("a page", was_sent=True, status=403)), float)
+    next(exchange)
+    with pytest.raises(hm.Unknown):
+        exchange.send(NoAnswer("the proxy is gone", was_sent=False))
 
 
 def test_a_refusal_says_nothing_about_an_earlier_request_without_a_key(server: Server) -> None:

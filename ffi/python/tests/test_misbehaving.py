@@ -244,6 +244,58 @@ def test_a_client_never_multiplies_a_call(kind: type[AnyClient], case: Any) -> N
         assert "send it again" in str(error)
 
 
+@each_client
+@pytest.mark.parametrize(
+    "case",
+    # These clients speak HTTP/1.1. There, a proxy has no limit on streams, and hangs up to disown a request.
+    [case for case in CASES["streams"] if case["streams"]],
+    ids=lambda case: case["about"],
+)
+def test_a_request_that_has_left_was_sent_and_calls_that_wait_block_no_other(
+    kind: type[AnyClient], case: Any
+) -> None:
+    effects: set[str] = set()
+    server = Gateway([], "hangs up", effects) if "then" in case else Server()
+    with server, contextlib.closing(kind(server.address, retry_for=0)) as client:
+        waiting = [beside(partial(client.call, "f", "held")) for _ in range(case.get("waiting", 0))]
+        conftest.until(lambda: len(server.calls) == len(waiting))
+        error = beside(partial(client.call, "f", 2, key=KEY)).exception(GIVE_UP_AFTER_S)
+        assert {hm.Unknown: "unknown", type(None): "success"}.get(type(error)) == case["is"], error
+        assert len(effects) + len(server.calls) == len(waiting) + 1
+
+        server.lets_go.set()
+        assert all(call.result(GIVE_UP_AFTER_S) == "held" for call in waiting)
+
+
+async def first_of(events: Any) -> object:
+    return await anext(events) if hasattr(events, "__anext__") else next(events)
+
+
+@each_client
+@pytest.mark.parametrize("case", CASES["sizes"], ids=lambda case: "{do} {part} {count}".format(**case))
+def test_a_client_refuses_what_an_engine_would_refuse_by_its_size(kind: type[AnyClient], case: Any) -> None:
+    long = case.get("within", "{}").format(case.get("of", "k") * case["count"])
+    name, key, input, header = (
+        long if it == case["part"] else "f" for it in ("name", "key", "input", "header")
+    )
+    function, table = hm.Function(name, bytes, bytes), hm.Table(name, bytes)
+    operations: dict[str, Callable[[AnyClient], Any]] = {
+        "call": lambda client: client.call(function, input.encode(), key=key),
+        "start": lambda client: client.start(function, input.encode(), key=key, headers={"note": header}),
+        "find": lambda client: client.find(function, key=key),
+        "resolve": lambda client: client.resolve(table, key, input.encode()),
+        "changes": lambda client: first_of(client.changes(table, key=key)),
+    }
+    head = ["403 No", "halfmoon-in-reply-to: {id}; status=403; length={length}"]
+    refusal = {"head": head, "body": json.dumps({"error": {"code": "forbidden", "message": "no"}})}
+    with Server(answer=refusal) as server, contextlib.closing(kind(server.address)) as client:
+        with pytest.raises(hm.ApiError, match=case.get("says")) as error:
+            ended(operations[case["do"]](client))
+        assert error.value.code == case.get("code", "forbidden")
+        assert error.value.code in CODES[error.value.status]
+        assert len(server.answered) == ("code" not in case)
+
+
 def test_a_change_without_a_key_is_not_repeated_after_a_page() -> None:
     with Server() as server, hm.Client(server.address, retry_for=5) as client:
         server.begin("moves and shows a page")

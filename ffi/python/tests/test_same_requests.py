@@ -16,7 +16,7 @@ from halfmoon._ids import id_of
 from halfmoon._keys import CHECK
 from halfmoon._types import function_of
 from misbehaving import Request, Server
-from test_misbehaving import AnyClient, each_client, ended
+from test_misbehaving import AnyClient, each_client, ended, first_of
 
 REQUESTS = json.loads((ROOT / "engine/api/src/tests/requests.json").read_text())
 ADDRESSES = json.loads((ROOT / "engine/api/src/tests/addresses.json").read_text())
@@ -28,13 +28,6 @@ REFUSAL = {
     ],
     "body": json.dumps({"error": {"code": "no_such_path", "message": ""}}),
 }
-
-
-def first_of(events: Any) -> object:
-    async def first() -> object:
-        return await anext(events)
-
-    return first() if hasattr(events, "__anext__") else next(events)
 
 
 def run(case: Any, client: Any) -> None:

@@ -60,6 +60,7 @@ impl Client {
         let mut request = Request::invoke(&self.in_namespace(function), input).key(key);
 
         let (mut retries, mut may_have_begun, mut id) = (Retries::new(within), false, None);
+        let mut last_answer = None;
         loop {
             request = request.deadline(DEADLINE_DEFAULT.min(retries.left));
             let failure = match self.try_send(&request).await {
@@ -81,9 +82,18 @@ impl Client {
             may_have_begun |= failure.proxy == Proxy::Relays && !broken!(RelayedRefusalIsBelieved);
             if !retries.after_failure(&failure).await {
                 let unknown = Error::Unknown { why: failure.error.to_string(), id };
-                return Err(if may_have_begun { unknown } else { failure.error });
+                return Err(match failure.error {
+                    _ if may_have_begun => unknown,
+                    // A call that an engine has answered was sent.
+                    error @ Error::NotSent(_) => last_answer.unwrap_or(error),
+                    error @ (Error::Unknown { .. } | Error::Answered(_)) => error,
+                });
             }
-            may_have_begun |= matches!(failure.error, Error::Unknown { .. });
+            match failure.error {
+                Error::Unknown { .. } => may_have_begun = true,
+                error @ Error::Answered(_) => last_answer = Some(error),
+                Error::NotSent(_) => {}
+            }
         }
     }
 }

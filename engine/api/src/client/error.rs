@@ -96,9 +96,17 @@ pub enum NotSent {
     /// The request cannot be written as HTTP. The text says why.
     #[error("malformed request: {0}")]
     Malformed(String),
+    /// An engine would refuse the request by the size of one of its parts, with this code.
+    #[error("{0}")]
+    Size(Box<Problem>),
 }
 
 impl NotSent {
+    /// Whether the request can be sent to no server, and at no time.
+    pub(super) const fn is_of_request(&self) -> bool {
+        matches!(self, Self::Malformed(_) | Self::Size(_))
+    }
+
     pub(super) fn is_silent_probe(&self) -> bool {
         let Self::Unreachable { cause, .. } = self else { return false };
         cause.get_ref().is_some_and(|cause| cause.is::<SilentProbe>())
@@ -126,11 +134,13 @@ pub struct ErrorReply {
 }
 
 impl Error {
-    /// The code of the answer, if this is [`Error::Answered`].
+    /// The code of the answer, if this is [`Error::Answered`]. [`NotSent::Size`] has the code that an engine
+    /// would answer.
     #[must_use]
     pub fn code(&self) -> Option<&ErrorCode> {
         match self {
             Self::Answered(reply) => Some(&reply.problem.code),
+            Self::NotSent(NotSent::Size(problem)) => Some(&problem.code),
             Self::NotSent(_) | Self::Unknown { .. } => None,
         }
     }
@@ -151,7 +161,7 @@ impl Error {
     /// Whether the cause lies with the engine, so that another one may do better.
     pub(super) fn is_of_engine(&self) -> bool {
         matches!(self.code(), None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
-            && !matches!(self, Self::NotSent(NotSent::Malformed(_)))
+            && !matches!(self, Self::NotSent(why) if why.is_of_request())
     }
 
     /// Whether the engine may have another address by now.
@@ -253,6 +263,10 @@ impl From<RequestError> for Error {
             RequestError::NotSent { address, cause } => NotSent::Unreachable { address, cause },
             RequestError::Insecure { address, why } => NotSent::Insecure { address, why },
             RequestError::Malformed(error) => NotSent::Malformed(error.to_string()),
+            RequestError::LongHead(_) => {
+                let (code, message) = (ErrorCode::BadRequest, error.to_string());
+                NotSent::Size(Box::new(Problem { code, message, hint: None }))
+            }
             RequestError::Unknown(_)
             | RequestError::Reset(_)
             | RequestError::Timeout(_)

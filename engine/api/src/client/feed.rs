@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use super::call::Retries;
 use super::error::Failure;
 use super::request::with_query;
-use super::{Client, Error, NotSent};
+use super::{Client, Error, NotSent, sizes};
 use crate::feeds::{ChangesQuery, Event, EventKind, HEARTBEAT_EVERY_S};
 use crate::http::{Call, Reply};
 use crate::{ErrorAnswer, header, path};
@@ -135,6 +135,9 @@ impl Feed<'_> {
         let after = self.query.after.clone().filter(|_| !broken!(FeedClientForgetsCursor));
         let query = ChangesQuery { after, ..self.query.clone() };
         let path = &with_query(&path::fill(path::TABLE_CHANGES, &self.table), &query);
+        let checked = sizes::name_in(path).and(sizes::feed(&query));
+        checked.map_err(|problem| Error::NotSent(NotSent::Size(problem)))?;
+
         let id = format!("{:016x}", RandomState::new().hash_one(()));
         let headers = &[(header::REQUEST_ID, &*id)];
         let call =

@@ -43,6 +43,14 @@ pub(super) fn refusal_of_path(reply: &Result<Reply, RequestError>) -> Option<&Re
     matches!(reply.status.as_u16(), 403 | 404).then_some(reply)
 }
 
+/// What a later failure means for a call whose path was refused. The proxy may have passed the call on, and
+/// have refused only its answer. So the call is never "not sent".
+pub(super) fn after_refusal(failure: Failure) -> Failure {
+    let Error::NotSent(why) = &failure.error else { return failure };
+    let why = format!("a proxy has refused the call or its answer, and then: {why}");
+    Error::Unknown { why, id: None }.into()
+}
+
 /// Waits before the next request if a proxy has left its name in this answer.
 async fn pause_for_proxy(reply: &Reply) {
     if reply.names_proxy() {
@@ -58,7 +66,7 @@ impl http::Client {
     }
 
     /// Makes a key check in the namespace of a function (K2). Before the `refusal`, a proxy may have given
-    /// the call to an engine. So if the check fails, the outcome of the call is unknown.
+    /// the call to an engine. So if keys do not arrive, the outcome of the call is unknown.
     pub(super) async fn check_keys(
         &self,
         function: &str,

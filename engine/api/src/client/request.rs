@@ -14,7 +14,8 @@ use super::answers::{
     is_value,
 };
 use super::error::Failure;
-use super::keys::{path_with_key, refusal_of_path};
+use super::keys::{after_refusal, path_with_key, refusal_of_path};
+use super::sizes::{self, Checked};
 use super::{Error, NotSent};
 use crate::access::Access;
 use crate::functions::{
@@ -61,6 +62,8 @@ pub struct Request<T> {
     headers: Vec<(String, String)>,
     body: Bytes,
     timeout: Duration,
+    /// Whether an engine would take the sizes of the body and of the query's parts.
+    sizes: Checked,
     /// Recognizes a success from which a proxy has dropped the id of the request.
     form: Form,
     /// Reads an answer whose status is a success.
@@ -100,7 +103,7 @@ impl<T> Request<T> {
         read: fn(&Reply) -> serde_json::Result<T>,
     ) -> Self {
         let (headers, body) = (Vec::new(), Bytes::new());
-        Self { method, path, headers, body, timeout: ANSWER_WITHIN, form, read }
+        Self { method, path, headers, body, timeout: ANSWER_WITHIN, sizes: Ok(()), form, read }
     }
 
     /// Sets how long the client waits for the whole answer. The default is 20 s, for a deployment 120 s, and
@@ -127,6 +130,19 @@ impl<T> Request<T> {
         Some((rest.strip_suffix("/invoke").or_else(|| rest.strip_suffix("/start"))?, key))
     }
 
+    /// Refuses a request that no engine would take.
+    pub(super) fn check_form(&self) -> Result<(), Error> {
+        let path = &self.path;
+        // Engines drop empty parts of a path. Without its name, the request would be another one.
+        if path.contains("//") || path.contains("/?") || path.ends_with('/') {
+            return Err(Error::NotSent(NotSent::Malformed("the name or id is empty".to_owned())));
+        }
+
+        let key = self.keyed_call().map_or(Ok(()), |(_, key)| sizes::idempotency_key(key));
+        let checked = sizes::name_in(path).and(key).and_then(|()| self.sizes.clone());
+        checked.map_err(|problem| Error::NotSent(NotSent::Size(problem)))
+    }
+
     pub(super) fn read(&self, reply: &Reply) -> Result<T, Error> {
         if !reply.status.is_success() {
             return Err(Error::of_reply(reply));
@@ -137,8 +153,8 @@ impl<T> Request<T> {
     /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
     /// does not know.
     pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
-        let Self { method, path, headers, body, timeout, form, .. } = self;
-        Request { method, path, headers, body, timeout, form, read: json }
+        let Self { method, path, headers, body, timeout, sizes, form, .. } = self;
+        Request { method, path, headers, body, timeout, sizes, form, read: json }
     }
 
     /// Whether the request can have an effect.
@@ -190,7 +206,8 @@ impl Request<Outcome> {
 
     fn call(path: String, body: Bytes) -> Self {
         let timeout = DEADLINE_DEFAULT + DEADLINE_MARGIN;
-        Self { body, timeout, ..Self::new(Method::POST, path, is_outcome, outcome) }
+        let sizes = sizes::input("the input", &body);
+        Self { body, timeout, sizes, ..Self::new(Method::POST, path, is_outcome, outcome) }
     }
 
     /// Sets the idempotency key. Requests to one function with the same key are one call.
@@ -239,8 +256,12 @@ impl Request<Invocation> {
 
     /// Shows the invocation of a function, NAME or NAMESPACE.NAME, that has this idempotency key.
     pub fn invocation_by_key(function: &str, key: &str) -> Self {
-        let (path, key) = (path::fill(path::INVOCATION_BY_KEY, function), key.to_owned());
-        Self::new(Method::GET, with_query(&path, &KeyQuery { key }), is_invocation, json)
+        let query = KeyQuery { key: key.to_owned() };
+        let path = with_query(&path::fill(path::INVOCATION_BY_KEY, function), &query);
+        Self {
+            sizes: sizes::idempotency_key(key),
+            ..Self::new(Method::GET, path, is_invocation, json)
+        }
     }
 
     /// Makes the next attempt now, for an invocation that is parked or waits.
@@ -323,7 +344,8 @@ impl Request<Deployment> {
     /// Deploys the functions of a binary.
     pub fn deploy(binary: impl Into<Bytes>, query: &DeployQuery) -> Self {
         let request = document(Method::POST, with_query(path::DEPLOY, query));
-        Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
+        let body = binary.into();
+        Self { sizes: sizes::binary(&body), body, timeout: DEPLOY_WITHIN, ..request }
             .header("content-type", "application/octet-stream")
     }
 
@@ -390,7 +412,8 @@ impl Request<Versions> {
 impl Request<SecretChanged> {
     /// Sets a secret, NAME or NAMESPACE.NAME.
     pub fn set_secret(secret: &str, value: impl Into<Bytes>) -> Self {
-        Self { body: value.into(), ..document(Method::POST, path::fill(path::SECRET, secret)) }
+        let (path, body) = (path::fill(path::SECRET, secret), value.into());
+        Self { sizes: sizes::secret(&body), body, ..document(Method::POST, path) }
     }
 
     /// Removes a secret, NAME or NAMESPACE.NAME.
@@ -446,8 +469,8 @@ impl Request<Bytes> {
     /// the error `unknown_object`.
     pub fn get(table: &str, key: &[u8]) -> Self {
         let path = with_query(&path::fill(path::TABLE_GET, table), &GetQuery::of(key));
-        Self::new(Method::GET, path, is_value, |reply| Ok(reply.body.clone()))
-            .timeout(OBJECTS_WITHIN)
+        let request = Self::new(Method::GET, path, is_value, |reply| Ok(reply.body.clone()));
+        Self { sizes: sizes::key("the key", key), timeout: OBJECTS_WITHIN, ..request }
     }
 }
 
@@ -455,7 +478,9 @@ impl Request<Page> {
     /// Reads a page of a table's objects.
     pub fn scan(table: &str, query: &ScanQuery) -> Self {
         let path = with_query(&path::fill(path::TABLE_SCAN, table), query);
-        document(Method::GET, path).timeout(OBJECTS_WITHIN)
+        let sizes =
+            sizes::key("the prefix", query.prefix.as_deref().unwrap_or_default().as_bytes());
+        Self { sizes, timeout: OBJECTS_WITHIN, ..document(Method::GET, path) }
     }
 }
 
@@ -469,9 +494,10 @@ impl Request<Size> {
 impl Request<Written> {
     /// Writes objects, and deletes those without a value.
     pub fn write(table: &str, batch: &Batch) -> Self {
-        let body = serde_json::to_vec(batch).expect("a batch is JSON").into();
+        let body = Bytes::from(serde_json::to_vec(batch).expect("a batch is JSON"));
         let request = document(Method::POST, path::fill(path::TABLE_WRITE, table));
-        Self { body, timeout: OBJECTS_WITHIN, ..request }.header("content-type", "application/json")
+        Self { sizes: sizes::batch(batch, &body), body, timeout: OBJECTS_WITHIN, ..request }
+            .header("content-type", "application/json")
     }
 
     /// Leaves the objects as they are that exist.
@@ -505,7 +531,9 @@ impl Request<Resolved> {
     pub fn resolve(table: &str, key: &str, value: impl Into<Bytes>) -> Self {
         let path =
             with_query(&path::fill(path::RESOLVE, table), &ResolveQuery { key: key.to_owned() });
-        Self { body: value.into(), ..document(Method::POST, path) }
+        let body = value.into();
+        let sizes = sizes::key("the key", key.as_bytes()).and(sizes::input("the value", &body));
+        Self { body, sizes, ..document(Method::POST, path) }
     }
 }
 
@@ -548,6 +576,7 @@ impl<T> fmt::Debug for Request<T> {
 impl http::Client {
     /// Sends a typed request, and reads its answer.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
+        request.check_form()?;
         let reply = self.exchange(request, Patience::Unlimited).await;
         request.read(&reply.map_err(|failure| failure.error)?)
     }
@@ -558,20 +587,16 @@ impl http::Client {
         request: &Request<T>,
         patience: Patience,
     ) -> Result<Reply, Failure> {
-        let path = &request.path;
-        // Engines drop empty parts of a path. Without its name, the request would be another one.
-        if path.contains("//") || path.contains("/?") || path.ends_with('/') {
-            let why = "the name or id is empty".to_owned();
-            return Err(Error::NotSent(NotSent::Malformed(why)).into());
-        }
-
         if let Some((function, key)) = request.keyed_call()
-            && !key.is_empty()
             && !self.is_checked()
         {
             let reply = self.send_to(Some(key), request, patience).await;
             let Some(refusal) = refusal_of_path(&reply) else { return Ok(reply?) };
-            Box::pin(self.check_keys(function, &request.headers, refusal, patience)).await?;
+            let again = async {
+                self.check_keys(function, &request.headers, refusal, patience).await?;
+                Ok(self.send_to(None, request, patience).await?)
+            };
+            return Box::pin(again).await.map_err(after_refusal);
         }
         Ok(self.send_to(None, request, patience).await?)
     }

@@ -1,4 +1,10 @@
-//! Sends many requests at once on one connection with HTTP/2, the *link* to a server.
+//! Sends many requests at once on a connection with HTTP/2, a *link* to a server.
+//!
+//! - L1. A request is "not sent" only if it has never left. HTTP/2 lets a server say that it has not begun a
+//!   request, by `REFUSED_STREAM` or GOAWAY. That proves nothing: HAProxy refuses a stream whose engine has
+//!   died during the call, and a client cannot tell a proxy from an engine.
+//! - L2. A link gets no more requests than its server allows streams. Further ones get a further link. h2
+//!   would queue them behind calls that may wait for long, and cannot take a queued request back.
 //!
 //! The rules of [`patience`](super::patience) hold as follows:
 //!
@@ -8,35 +14,32 @@
 //!
 //! Many proxies do not speak HTTP/2. They get HTTP/1.1.
 
+mod link;
+
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
-use h2::client::SendRequest;
-use h2::{Ping, PingPong, Reason};
 use halfmoon_tls::{ALPN_HTTP1, ALPN_HTTP2};
 use hyper::header::HOST;
-use hyper::{Request, StatusCode, Uri};
-use tokio::io::{AsyncRead, AsyncWrite};
+use hyper::{Request, Uri};
+use link::{Link, OpenLink, Unanswered};
 use tokio::time::{Instant, timeout_at};
 
-use super::patience::{FRESH_FOR, Patience, SilentProbe, Watch};
-use super::{ANSWER_MAX_BYTES, Call, Check, Client, Reply, RequestError, User, begin_tls};
+use super::patience::{Patience, SilentProbe, Watch};
+use super::{Call, Check, Client, Reply, RequestError, User, begin_tls};
 
 /// How long a server gets HTTP/1.1 after it has refused HTTP/2. It may only have been about to stop.
 const HTTP1_FOR: Duration = Duration::from_secs(10);
-/// The most runtimes that have a link to one server. If there are more, the oldest one loses its link.
+/// The most runtimes that have links to one server. If there are more, the oldest one loses its links.
 const USERS_MAX: usize = 64;
-/// On how many links a request is tried that the server has provably not begun.
+/// The most links of a runtime to one server: as many connections as an engine takes. If all are full, a
+/// request is not sent.
+const LINKS_MAX: usize = 8192;
+/// On how many links a request is tried that has never left.
 const TRIES_MAX: usize = 2;
-/// How many bytes of all answers, and of one, a server may send before the client reads them.
-const CONNECTION_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-const STREAM_WINDOW_BYTES: u32 = 2 * 1024 * 1024;
-/// The longest head of an answer.
-const HEAD_MAX_BYTES: u32 = 64 * 1024;
 
 /// Its type is hidden, so HTTP/2 is compiled here, and not again in each package that sends requests.
 type Sending<'a> = Pin<Box<dyn Future<Output = Result<Option<Reply>, RequestError>> + Send + 'a>>;
@@ -45,34 +48,40 @@ type Sending<'a> = Pin<Box<dyn Future<Output = Result<Option<Reply>, RequestErro
 #[derive(Debug, Default)]
 pub(super) struct Links {
     pub(super) are_wanted: AtomicBool,
-    /// A slot is locked while its link is made or pinged, so that all requests wait for the same.
+    /// A slot is locked while one of its links is made or pinged, so that all requests wait for the same.
     slots: Mutex<Vec<(User, Arc<tokio::sync::Mutex<Slot>>)>>,
 }
 
+/// The links of one runtime.
 #[derive(Debug, Default)]
-enum Slot {
-    #[default]
-    Empty,
-    Linked(Arc<Link>, PingPong),
+struct Slot {
+    /// A request takes the first one that has room. So the last ones fall idle when the load sinks.
+    open: Vec<OpenLink>,
+    /// Why the last try has made no link.
+    lack: Option<Lack>,
+}
+
+#[derive(Debug)]
+enum Lack {
     /// The server has refused HTTP/2 at this time.
     Http1(Instant),
     /// No link has come about at this time. The requests that have waited for it get the same error.
     Failed(Instant, RequestError),
 }
 
-/// A connection. It ends when this is dropped, which each request under way prevents.
-#[derive(Debug)]
-struct Link {
-    sender: SendRequest<Bytes>,
-    /// When the server has last answered. `None`: the link is retired.
-    heard: Mutex<Option<Instant>>,
-}
-
-/// Why a link has no answer to a request.
-enum Unanswered {
-    /// The server has not begun the request.
-    NotBegun(h2::Error),
-    Unknown(RequestError),
+impl Slot {
+    /// A stream of a link that has lately shown that it works.
+    async fn take_stream(&mut self, patience: Patience) -> Option<Arc<Link>> {
+        let now = Instant::now();
+        self.open.retain_mut(|link| !link.is_spent(now));
+        let link = self.open.iter_mut().find(|link| link.has_room())?;
+        if link.works(patience).await {
+            return Some(link.take_stream());
+        }
+        // A server that hangs would take as long for the ping of each other link.
+        self.open.clear();
+        None
+    }
 }
 
 impl Links {
@@ -89,7 +98,7 @@ impl Links {
 }
 
 impl Client {
-    /// Sends a request on the link. Returns `None`, and sends nothing, if the server needs HTTP/1.1.
+    /// Sends a request on a link. Returns `None`, and sends nothing, if the server needs HTTP/1.1.
     pub(super) fn try_link<'a>(
         &'a self,
         call: &'a Call<'_>,
@@ -117,21 +126,19 @@ impl Client {
             let failure = match timeout_at(deadline, link.send(head, call.body.clone())).await {
                 Ok(Ok(reply)) => match check(&reply) {
                     Ok(()) => {
-                        link.note_answer(reply.status != StatusCode::SERVICE_UNAVAILABLE);
+                        link.note_answer(&reply);
                         return Ok(Some(reply));
                     }
                     Err(why) => RequestError::Foreign { reply: Box::new(reply), why },
                 },
-                // The server is short of streams, so a further connection would not help.
-                Ok(Err(Unanswered::NotBegun(error))) if is_refusal(&error) => {
-                    return Err(self.not_sent(io::Error::other(error)));
-                }
-                Ok(Err(Unanswered::NotBegun(error))) => self.not_sent(io::Error::other(error)),
+                // An engine is short of streams, or a proxy has lost one engine. A new link would not help.
+                Ok(Err(Unanswered::Refused(error))) => return Err(RequestError::Reset(error)),
+                Ok(Err(Unanswered::NeverLeft(error))) => self.not_sent(io::Error::other(error)),
                 Ok(Err(Unanswered::Unknown(error))) => error,
                 Err(_) => RequestError::Timeout(call.timeout),
             };
 
-            link.note_answer(false);
+            link.retire();
             tries += 1;
             if tries == TRIES_MAX || !matches!(failure, RequestError::NotSent { .. }) {
                 return Err(failure);
@@ -152,7 +159,7 @@ impl Client {
         Ok(Request::from_parts(head, ()))
     }
 
-    /// A link that has lately shown that it works. `None` if the server needs HTTP/1.1.
+    /// A link with a stream for one request. `None` if the server needs HTTP/1.1.
     async fn link(
         &self,
         user: User,
@@ -160,33 +167,34 @@ impl Client {
     ) -> Result<Option<Arc<Link>>, RequestError> {
         let (asked, slot) = (Instant::now(), self.links.slot(user));
         let mut slot = slot.lock().await;
-        match &mut *slot {
-            Slot::Linked(link, pings) => {
-                if link.works(pings, patience).await {
-                    return Ok(Some(Arc::clone(link)));
-                }
-            }
-            Slot::Http1(since) if since.elapsed() < HTTP1_FOR => return Ok(None),
-            Slot::Failed(at, error) if *at > asked => return Err(self.again(error)),
-            Slot::Empty | Slot::Http1(_) | Slot::Failed(..) => {}
+        if let Some(link) = slot.take_stream(patience).await {
+            return Ok(Some(link));
+        }
+        match &slot.lack {
+            Some(Lack::Http1(since)) if since.elapsed() < HTTP1_FOR => return Ok(None),
+            Some(Lack::Failed(at, error)) if *at > asked => return Err(self.again(error)),
+            Some(Lack::Http1(_) | Lack::Failed(..)) | None => {}
+        }
+        if slot.open.len() == LINKS_MAX {
+            let why = format!("all {LINKS_MAX} connections of this client are full");
+            return Err(self.not_sent(io::Error::other(why)));
         }
 
-        *slot = Slot::Empty;
+        slot.lack = None;
         // This future is large, and most requests do without it. So it is boxed.
-        match Box::pin(self.make_link(patience, user.watch)).await {
-            Ok(Some((link, pings))) => {
-                *slot = Slot::Linked(Arc::clone(&link), pings);
-                Ok(Some(link))
+        let error = match Box::pin(self.make_link(patience, user.watch)).await {
+            Ok(Some(link)) if link.has_room() => {
+                return Ok(Some(slot.open.push_mut(link).take_stream()));
             }
+            Ok(Some(_)) => self.not_sent(io::Error::other("the server allows no stream")),
             Ok(None) => {
-                *slot = Slot::Http1(Instant::now());
-                Ok(None)
+                slot.lack = Some(Lack::Http1(Instant::now()));
+                return Ok(None);
             }
-            Err(error) => {
-                *slot = Slot::Failed(Instant::now(), self.again(&error));
-                Err(error)
-            }
-        }
+            Err(error) => error,
+        };
+        slot.lack = Some(Lack::Failed(Instant::now(), self.again(&error)));
+        Err(error)
     }
 
     /// A copy of the reason why no link has come about.
@@ -208,107 +216,19 @@ impl Client {
         &self,
         patience: Patience,
         watch: Watch,
-    ) -> Result<Option<(Arc<Link>, PingPong)>, RequestError> {
+    ) -> Result<Option<OpenLink>, RequestError> {
         let stream = self.open(patience, watch).await?;
         let begun = match &self.server.https {
-            None => patience.step(async { Ok(begin_http2(stream).await) }).await,
+            None => patience.step(async { Ok(OpenLink::begin(stream).await) }).await,
             Some(https) => {
                 let protocols = [ALPN_HTTP2, ALPN_HTTP1];
                 let stream = begin_tls(stream, self.address(), https, patience, &protocols).await?;
                 if stream.get_ref().1.alpn_protocol() != Some(ALPN_HTTP2) {
                     return Ok(None);
                 }
-                patience.step(async { Ok(begin_http2(stream).await) }).await
+                patience.step(async { Ok(OpenLink::begin(stream).await) }).await
             }
         };
         begun.map_err(|error| self.not_sent(io::Error::new(error.kind(), SilentProbe)))
     }
-}
-
-/// Begins HTTP/2 on a connection, and waits for the answer to a ping. The server's settings come before that.
-/// Returns `None` if the server says something else, or hangs up.
-async fn begin_http2(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> Option<(Arc<Link>, PingPong)> {
-    let mut settings = h2::client::Builder::new();
-    settings
-        .enable_push(false)
-        .max_header_list_size(HEAD_MAX_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .initial_window_size(STREAM_WINDOW_BYTES);
-    let (sender, mut connection) = settings.handshake(stream).await.ok()?;
-    let mut pings = connection.ping_pong()?;
-    tokio::select! {
-        _ = &mut connection => return None,
-        pong = pings.ping(Ping::opaque()) => pong.ok()?,
-    };
-
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            tracing::debug!(%error, "a connection with HTTP/2 has ended");
-        }
-    });
-    Some((Arc::new(Link { sender, heard: Mutex::new(Some(Instant::now())) }), pings))
-}
-
-impl Link {
-    fn heard(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Notes an answer or a failure. Unless it `is_good`, the link is retired.
-    fn note_answer(&self, is_good: bool) {
-        let mut heard = self.heard();
-        *heard = heard.filter(|_| is_good).map(|_| Instant::now());
-    }
-
-    /// Whether the link may get a further request.
-    async fn works(self: &Arc<Self>, pings: &mut PingPong, patience: Patience) -> bool {
-        let Some(heard) = *self.heard() else { return false };
-        if heard.elapsed() < FRESH_FOR {
-            return true;
-        }
-
-        let is_idle = Arc::strong_count(self) == 1;
-        let ping = async { pings.ping(Ping::opaque()).await.map_err(io::Error::other) };
-        let works = !is_idle && patience.step(ping).await.is_ok();
-        self.note_answer(works);
-        works
-    }
-
-    /// Sends a request, and waits for its whole answer. To drop the future resets the stream.
-    async fn send(&self, head: Request<()>, body: Bytes) -> Result<Reply, Unanswered> {
-        let sent = self.sender.clone().send_request(head, body.is_empty());
-        let (response, mut stream) = sent.map_err(Unanswered::NotBegun)?;
-        if !body.is_empty() {
-            // If the stream has ended already, its answer says why.
-            stream.send_data(body, true).ok();
-        }
-
-        let broken = |error| Unanswered::Unknown(RequestError::Reset(error));
-        let response = response.await.map_err(|error| {
-            // GOAWAY fails only the streams after the last one that the server has begun.
-            let is_sent_away = error.is_go_away() && error.reason() == Some(Reason::NO_ERROR);
-            match is_refusal(&error) || is_sent_away && error.is_remote() {
-                true => Unanswered::NotBegun(error),
-                false => broken(error),
-            }
-        });
-        let (head, mut pieces) = response?.into_parts();
-
-        let mut body = Vec::new();
-        while let Some(piece) = pieces.data().await.transpose().map_err(broken)? {
-            if body.len() + piece.len() > ANSWER_MAX_BYTES {
-                return Err(Unanswered::Unknown(RequestError::TooLong));
-            }
-            pieces.flow_control().release_capacity(piece.len()).ok();
-            body.extend_from_slice(&piece);
-        }
-        Ok(Reply { status: head.status, headers: head.headers, body: body.into() })
-    }
-}
-
-/// Whether the server has refused a stream before it has begun the request.
-fn is_refusal(error: &h2::Error) -> bool {
-    error.is_reset() && error.is_remote() && error.reason() == Some(Reason::REFUSED_STREAM)
 }

@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use crate::client::id_of;
 use crate::functions::DeployQuery;
 use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State, TimeQuery};
+use crate::objects::{BATCH_MAX, Batch, Object, ScanQuery};
 use crate::tables::{Prefer, Protocol, SetTableQuery};
 use crate::{Client, Credentials, Error, ErrorCode, NotSent, Outcome, Request, Token};
 
@@ -331,6 +332,57 @@ async fn a_malformed_request_is_not_sent() {
     for error in errors {
         assert!(matches!(error, Error::NotSent(NotSent::Malformed(_))), "{error:?}");
     }
+}
+
+#[tokio::test]
+async fn the_sizes_of_requests_that_only_rust_has_are_checked_before_any_connection() {
+    let (_socket, address) = refusing();
+    let client = Client::from(address);
+    // Each request is as large as it may be, or has one more byte or object.
+    for more in [0, 1] {
+        let (key, zeros) = ("k".repeat(1024 + more), |len: usize| vec![0; len + more]);
+        let one = |key: &str, value| Batch { objects: vec![Object { key: key.into(), value }] };
+        let many = Batch { objects: vec![Object::default(); BATCH_MAX + more] };
+        let scan = ScanQuery { prefix: Some(key.clone()), ..ScanQuery::default() };
+        let deploy = Request::deploy(zeros(256 << 20), &DeployQuery::default());
+        let (bad, large) = (ErrorCode::BadRequest, ErrorCode::TooLarge);
+        let requests: [(Request<()>, _); _] = [
+            (Request::get("t", key.as_bytes()).answer_as(), &bad),
+            (Request::scan("t", &scan).answer_as(), &bad),
+            (Request::write("t", &one(&key, None)).answer_as(), &bad),
+            (Request::write("t", &many).keep_existing().answer_as(), &large),
+            (Request::set_secret("s", zeros(64 << 10)).answer_as(), &large),
+            (deploy.check().answer_as(), &large),
+        ];
+        for (request, code) in requests {
+            let error = client.send(&request).await.unwrap_err();
+            assert!(matches!(error, Error::NotSent(_)), "{error:?}");
+            assert_eq!(error.code(), (more == 1).then_some(code), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_a_server_has_answered_is_never_not_sent() {
+    // A proxy may have refused only the answer.
+    let (listener, address) = listen().await;
+    let (client, request) = (Client::from(address), Request::invoke("f", "").key("k"));
+    let refuse = async move {
+        let (stream, _) = accept(&listener).await;
+        drop(listener);
+        write_answer(stream, "403 Forbidden", "").await;
+    };
+    let error = tokio::join!(client.send(&request), refuse).0.unwrap_err();
+    assert!(matches!(error, Error::Unknown { .. }), "{error:?}");
+
+    let (listener, address) = listen().await;
+    let client = Client::from(address);
+    let refuse = async move {
+        answer(&listener, "429 No", r#"{"error":{"code":"overloaded"}}"#).await;
+    };
+    let call = client.call_within("f", "k", "", Duration::from_secs(1));
+    let error = tokio::join!(call, refuse).0.unwrap_err();
+    assert_eq!(error.code(), Some(&ErrorCode::Overloaded), "{error:?}");
 }
 
 #[tokio::test]

@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
+use hyper::http::response::Builder;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::{Client, Error, ErrorCode, NotSent, Outcome, Request, header};
+use crate::{Client, Error, ErrorCode, Outcome, Request, header};
 
 /// A request that has arrived.
 struct Arrived {
@@ -25,10 +26,14 @@ struct Arrived {
 }
 
 impl Arrived {
-    fn answer(mut self, status: u16, body: impl Into<Bytes>) -> usize {
+    fn answer(self, status: u16, body: impl Into<Bytes>) -> usize {
+        self.answer_with(hyper::Response::builder(), status, body)
+    }
+
+    fn answer_with(mut self, head: Builder, status: u16, body: impl Into<Bytes>) -> usize {
         let (id, body) = (self.request.headers()[header::REQUEST_ID].as_bytes(), body.into());
         let named = header::in_reply_to(id, status, body.len() as u64);
-        let head = hyper::Response::builder().status(status).header(header::IN_REPLY_TO, named);
+        let head = head.status(status).header(header::IN_REPLY_TO, named);
         let mut stream = self.respond.send_response(head.body(()).unwrap(), false).unwrap();
         stream.send_data(body, true).unwrap();
         self.link
@@ -104,20 +109,32 @@ async fn many_calls_share_one_connection_and_each_gets_its_own_answer() {
 }
 
 #[tokio::test]
-async fn a_refused_stream_was_not_sent_and_any_other_reset_is_unknown() {
+async fn each_reset_is_unknown_and_only_a_refusal_keeps_the_connection() {
     let (address, mut arrived) = serve().await;
     let client = client_of(&[address]);
-    for reason in [Reason::REFUSED_STREAM, Reason::CANCEL, Reason::NO_ERROR] {
-        let sent = send(&client);
-        arrived.recv().await.unwrap().respond.send_reset(reason);
-        match sent.await.unwrap().unwrap_err() {
-            Error::NotSent(NotSent::Unreachable { .. }) => {
-                assert_eq!(reason, Reason::REFUSED_STREAM)
-            }
-            Error::Unknown { .. } => assert_ne!(reason, Reason::REFUSED_STREAM),
-            other @ (Error::NotSent(_) | Error::Answered(_)) => panic!("{other:?}"),
-        }
-        assert!(arrived.is_empty(), "the request was sent again");
+    // This call keeps the first connection from being idle.
+    let _long = (send(&client), arrived.recv().await.unwrap());
+    let reasons = [Reason::REFUSED_STREAM, Reason::CANCEL, Reason::NO_ERROR];
+    for (reason, link) in reasons.into_iter().zip([0, 0, 1]) {
+        let (sent, mut request) = (send(&client), arrived.recv().await.unwrap());
+        request.respond.send_reset(reason);
+        let error = sent.await.unwrap().unwrap_err();
+        assert!(matches!(error, Error::Unknown { .. }), "{reason}: {error:?}");
+        assert!(request.link == link && arrived.is_empty(), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_to_a_proxy_gets_no_more_requests_than_nginx_takes() {
+    let (address, mut arrived) = serve().await;
+    let client = client_of(&[address]);
+    // This call keeps the first connection from being idle.
+    let _long = (send(&client), arrived.recv().await.unwrap());
+    for number in 2..=1001 {
+        let (sent, head) = (send(&client), hyper::Response::builder().header("server", "nginx"));
+        let link = arrived.recv().await.unwrap().answer_with(head, 200, "");
+        assert_eq!(link, usize::from(number > 1000), "request {number}");
+        sent.await.unwrap().unwrap();
     }
 }
 
@@ -132,9 +149,10 @@ async fn after_a_503_or_goaway_a_connection_finishes_its_calls_and_gets_no_other
 
     let (second, last) = (send(&client), arrived.recv().await.unwrap());
     last.send_away.notify_one();
-    // A request may overtake GOAWAY. None fails.
+    // A request may overtake GOAWAY, or cross it. A call with a key does not fail.
     loop {
-        let sent = send(&client);
+        let caller = Arc::clone(&client);
+        let sent = tokio::spawn(async move { caller.call("f", "k", "").await });
         let link = arrived.recv().await.unwrap().echo().await;
         sent.await.unwrap().unwrap();
         if link == 2 {

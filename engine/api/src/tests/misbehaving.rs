@@ -16,6 +16,13 @@
 //! path with a key. `first` says what follows when the call has had its effect. `second` is what a second
 //! gateway strips, if there is one.
 //!
+//! In each of its `streams`, a proxy with HTTP/2 allows so many `streams`. A client has so many calls
+//! `waiting`, and makes one more, which it has no reason or no time to send again. `then` says what the proxy
+//! does after it has passed that on.
+//!
+//! In each of its `sizes`, one `part` of a request has `count` times the text `of`, `within` another text.
+//! With a `code`, the client has to refuse the request. Without one, it has to send it.
+//!
 //! Its `proxies` are settings of a real nginx, behind which the cases run again. `loses` says why a call may
 //! then be unknown.
 
@@ -25,12 +32,13 @@ mod nginx;
 mod requests;
 mod routes;
 mod server;
+mod streams;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cases::{Answer, Cases, GIVE_UP_AFTER, Id, KEY, Network, block_on, cases};
+use cases::{Answer, Cases, GIVE_UP_AFTER, Id, KEY, Network, Size, block_on, cases};
 use halfmoon_wire::broken;
 use serde_json::{Value, json};
 use server::{AT_ONCE, Kind, Server, Trouble};
@@ -40,7 +48,7 @@ use crate::feeds::ChangesQuery;
 use crate::functions::DeployQuery;
 use crate::invocations::{CancelQuery, ResumeQuery, Selection};
 use crate::objects::Batch;
-use crate::{Client, Error, Request};
+use crate::{Client, Error, ErrorCode, Request};
 
 /// What follows the address in the settings of nginx.
 const NGINX_LISTENS: &str = "";
@@ -114,6 +122,16 @@ async fn send_all(
     }
 }
 
+/// An outcome, as the cases name it.
+const fn word_for<T>(result: &Result<T, Error>) -> &'static str {
+    match result {
+        Ok(_) => "success",
+        Err(Error::Answered(_)) => "error",
+        Err(Error::Unknown { .. }) => "unknown",
+        Err(Error::NotSent(_)) => "not sent",
+    }
+}
+
 #[test]
 fn only_the_answer_of_an_engine_to_this_request_counts() {
     let Cases { call, answers, .. } = cases();
@@ -122,13 +140,12 @@ fn only_the_answer_of_an_engine_to_this_request_counts() {
         let results = block_on(send_all(&Client::from(server.address), &call, &case));
         assert!(!results.is_empty(), "{}", case.about);
         for (index, (name, result)) in results.iter().enumerate() {
-            let is = match result {
-                Ok(()) => "success",
-                Err(Error::Answered(_)) => "error",
-                Err(Error::Unknown { .. }) => "unknown",
-                Err(Error::NotSent(_)) => "not sent",
-            };
-            assert_eq!(is, case.is, "{}: request {index} {name}: {result:?}", case.about);
+            assert_eq!(
+                word_for(result),
+                case.is,
+                "{}: request {index} {name}: {result:?}",
+                case.about
+            );
             if let (Some(says), Err(error)) = (&case.says, result) {
                 assert!(error.to_string().contains(says), "{}: {error}", case.about);
             }
@@ -224,12 +241,71 @@ fn probes_are_rare() {
     assert_eq!(servers[0].probes(), 2);
 }
 
+fn run_behind(case: &streams::Case) {
+    let proxy = streams::Proxy::start(case);
+    // A request that counts as not sent would go to the second address.
+    let client = Arc::new(Client::of_servers([proxy.address; 2].map(Into::into)).multiplex());
+    block_on(async {
+        let _waiting = tokio::task::JoinSet::from_iter((0..case.waiting).map(|number| {
+            let client = Arc::clone(&client);
+            async move { client.call("f", &number.to_string(), streams::WAITS).await }
+        }));
+        // With the planted bug, the call would wait for its whole timeout.
+        let timeout = GIVE_UP_AFTER / if broken!(FullLinkGetsRequest) { 100 } else { 1 };
+        let request = Request::invoke("f", "2").timeout(timeout);
+        // Tasks begin in their order, so this call is the last one to get a stream.
+        let last = tokio::spawn(async move { client.send(&request).await });
+        let is = word_for(&last.await.unwrap());
+        // The runtime has to go on, because a link may still have to write the calls that wait.
+        let case = case.clone();
+        tokio::task::spawn_blocking(move || proxy.check(&case, is)).await.unwrap();
+    });
+}
+
+#[test]
+fn no_stream_is_repeated_and_calls_that_wait_block_no_other() {
+    cases().streams.iter().for_each(run_behind);
+}
+
+#[test]
+fn a_client_refuses_what_an_engine_would_refuse_by_its_size() {
+    for case in cases().sizes {
+        let (server, [name, key, input, header]) = (Size::server(), case.parts());
+        let client = Client::from(server.address);
+        let error = block_on(async {
+            match case.operation.as_str() {
+                "call" => client.call(&name, &key, input).await.err(),
+                "start" => {
+                    let request = Request::start(&name, input).key(&key).header("note", header);
+                    client.send(&request).await.err()
+                }
+                "find" => client.send(&Request::invocation_by_key(&name, &key)).await.err(),
+                "resolve" => client.send(&Request::resolve(&name, &key, input)).await.err(),
+                "changes" => {
+                    let query = ChangesQuery::default().key(key.as_bytes());
+                    client.changes(&name, query).next().await.err()
+                }
+                _ => panic!("{case:?}"),
+            }
+        });
+        let error = error.unwrap();
+        assert_eq!(matches!(error, Error::NotSent(_)), case.code.is_some(), "{case:?}");
+        case.check(&server, error.code().map_or("", ErrorCode::as_str), &error.to_string());
+    }
+}
+
 #[test]
 fn each_planted_bug_is_found() {
     fn run(about: &str) {
         cases().networks.iter().filter(|case| case.about == about).for_each(run_in);
     }
+    fn behind(about: &str) {
+        cases().streams.iter().filter(|case| case.about == about).for_each(run_behind);
+    }
     broken::assert_found(&[
+        ("RefusedStreamIsBelieved", || behind("a proxy refuses a stream after passing it on")),
+        ("GoAwayIsBelieved", || behind("a proxy disowns a stream after passing it on")),
+        ("FullLinkGetsRequest", || behind("a proxy allows 100 streams")),
         ("AnswerToOtherRequestCounts", only_the_answer_of_an_engine_to_this_request_counts),
         ("AnyFormCounts", only_the_answer_of_an_engine_to_this_request_counts),
         (

@@ -110,7 +110,7 @@ class Parked(Exception):
 
 
 class ApiError(Exception):
-    """An engine has refused a request of a client. `code` is that of the HTTP API."""
+    """An engine has refused a request, or would do so by its size. `code` is that of the HTTP API."""
 
     def __init__(self, status: int, code: str, message: str) -> None:
         super().__init__(status, code, message)

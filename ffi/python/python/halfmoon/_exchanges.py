@@ -27,6 +27,7 @@ from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavail
 from halfmoon._http import KEY, NoAnswer, Request, Server
 from halfmoon._json import encode_json
 from halfmoon._keys import Keys
+from halfmoon._sizes import check_idempotency_key, check_input, check_key, check_name
 from halfmoon._spread import Spread
 from halfmoon._types import Duration, T, to_timedelta
 
@@ -99,6 +100,7 @@ class Cluster:
         headers: Mapping[str, str] | None,
         timeout: Duration | None,
     ) -> Exchange[bytes | Running]:
+        check_input("the input", input)
         key = _key_or_new(key)
         name, end, whole = self.name(function), _end_after(timeout), _merge(headers, {KEY: key})
         path, has_begun = f"/v1/functions/{name}/invoke", False
@@ -114,6 +116,7 @@ class Cluster:
     def start(
         self, function: str, input: bytes, key: str | None, headers: Mapping[str, str] | None
     ) -> Exchange[Running]:
+        check_input("the input", input)
         key = _key_or_new(key)
         path = f"/v1/functions/{self.name(function)}/start"
         whole = _merge(headers, {KEY: key})
@@ -147,6 +150,7 @@ class Cluster:
 
     def find(self, function: str, key: str | None, id: str | None) -> Exchange[Running]:
         if key is not None and id is None:
+            check_idempotency_key(key)
             path = f"/v1/functions/{self.name(function)}/invocation?key={quote(key, safe='')}"
         elif id is not None and key is None:
             path = f"/v1/invocations/{_in_path(id)}"
@@ -165,6 +169,8 @@ class Cluster:
         yield from self._send("POST", f"/v1/invocations/{call.id}/cancel", is_invocation, {}, b"")
 
     def resolve(self, table: str, key: bytes, value: bytes) -> Exchange[None]:
+        check_key("the key", key)
+        check_input("the value", value)
         path = f"/v1/tables/{self.name(table)}/resolve?key={quote(key, safe='')}"
         yield from self._send("POST", path, is_resolved, {}, value)
 
@@ -305,11 +311,15 @@ def _in_path(name: str) -> str:
     # Engines drop empty parts of a path. Without its name, the request would be another one.
     if not name:
         raise ValueError("the name or id is empty")
+    check_name(name)
     return quote(name, safe="")
 
 
 def _key_or_new(key: str | None) -> str:
-    return str(uuid.uuid4()) if key is None else key
+    if key is None:
+        return str(uuid.uuid4())
+    check_idempotency_key(key)
+    return key
 
 
 def _end_after(timeout: Duration | None) -> float:

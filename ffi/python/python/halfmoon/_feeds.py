@@ -23,6 +23,7 @@ from halfmoon._connection import Connection
 from halfmoon._errors import Invalid, Unavailable, Unreadable
 from halfmoon._exchanges import PAUSE_FIRST_S, PAUSE_MAX_S, Cluster, failure_of
 from halfmoon._http import Connections, NoAnswer, Request
+from halfmoon._sizes import check_key
 from halfmoon._types import EPOCH, Key, T, Table, key_bytes
 
 SILENCE_MAX_S = 15.0
@@ -148,6 +149,7 @@ def query_of(key: Key | None, prefix: Key | None, after: str | None, *, snapshot
     query = {"exact": "true"} | ({"snapshot": "true"} if snapshot else {})
     for name, given in {"key": key, "prefix": prefix}.items():
         if given is not None:
+            check_key("the key or the prefix", key_bytes(given))
             text = _key_of(key_bytes(given))
             query |= (
                 {name: text} if isinstance(text, str) else {f"{name}_base64": base64.b64encode(text).decode()}

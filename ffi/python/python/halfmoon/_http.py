@@ -26,6 +26,7 @@ from urllib.parse import urlencode, urlsplit
 
 from halfmoon._answers import REQUEST_ID, Answer, Form, Judge
 from halfmoon._connection import Address, AsyncSockets, BlockingSockets, Connection, Sockets, T
+from halfmoon._sizes import check_head
 from halfmoon._slots import Slots, usual_count
 
 # The seconds for each step of a new connection if another server could get the request. They allow for one
@@ -69,7 +70,7 @@ class Server:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
     def encode(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> bytes:
-        """The bytes of a request to this server."""
+        """The bytes of a request to this server. Raises `ApiError` if its head is too long."""
         host = str(self).removesuffix(":443" if self.is_secure else ":80")
         if not host.isascii():
             host = host.replace(self.host, self.host.encode("idna").decode())
@@ -77,7 +78,9 @@ class Server:
         # Some proxies refuse a POST without a length, and others a GET with one.
         length = {"content-length": len(body)} if method == "POST" else {}
         lines += [f"{k}: {v}" for k, v in {"host": host, "user-agent": AGENT, **headers, **length}.items()]
-        return "\r\n".join([*lines, "", ""]).encode() + body
+        head = [line.encode() for line in lines]
+        check_head(head)
+        return b"\r\n".join([*head, b"", body])
 
 
 KEY = "idempotency-key"

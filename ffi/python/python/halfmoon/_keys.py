@@ -33,18 +33,23 @@ class Keys:
 
     def send(self, call: Request) -> Generator[Request | float, Answer | NoAnswer | None, Answer | NoAnswer]:
         """Sends a call so that it cannot run without its key."""
-        if call.headers[KEY] and time.monotonic() >= self._checked_until.get(call.server, -math.inf):
-            answer = yield replace(call, has_key_in_path=True)
+        if time.monotonic() < self._checked_until.get(call.server, -math.inf):
+            answer = yield call
             assert answer is not None
-            if isinstance(answer, Answer) or answer.status not in (403, 404):
-                return answer
-            yield PROXY_PAUSE_S
-            if failure := (yield from _check(call)):
-                return failure
-            self._checked_until[call.server] = time.monotonic() + CHECK_LASTS_S
-        answer = yield call
+            return answer
+
+        answer = yield replace(call, has_key_in_path=True)
         assert answer is not None
-        return answer
+        if isinstance(answer, Answer) or answer.status not in (403, 404):
+            return answer
+
+        yield PROXY_PAUSE_S
+        if (answer := (yield from _check(call))) is None:
+            self._checked_until[call.server] = time.monotonic() + CHECK_LASTS_S
+            answer = yield call
+            assert answer is not None
+        # The proxy may have passed the call on, and have refused only its answer.
+        return replace(answer, was_sent=True) if isinstance(answer, NoAnswer) else answer
 
 
 def _check(call: Request) -> Generator[Request, Answer | NoAnswer | None, Answer | NoAnswer | None]:

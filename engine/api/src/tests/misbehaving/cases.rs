@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde_json::json;
 
 use super::server::{AT_ONCE, Kind, PROBE, Server, Trouble};
-use super::{nginx, routes};
+use super::{nginx, routes, streams};
 
 /// A client that has not recovered by then waits for the timeout of a call, which is longer.
 pub(super) const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
@@ -18,6 +19,8 @@ pub(super) struct Cases {
     pub(super) ids: Vec<Id>,
     pub(super) networks: Vec<Network>,
     pub(super) routes: Vec<routes::Route>,
+    pub(super) streams: Vec<streams::Case>,
+    pub(super) sizes: Vec<Size>,
     pub(super) proxies: Vec<nginx::Proxy>,
 }
 
@@ -66,6 +69,47 @@ impl Network {
         }
         let calls: usize = servers.iter().map(Server::calls).sum();
         assert_eq!(calls, 2 * (1 + AT_ONCE), "{}", self.about);
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Size {
+    #[serde(rename = "do")]
+    pub(super) operation: String,
+    part: String,
+    count: usize,
+    of: Option<String>,
+    within: Option<String>,
+    pub(super) code: Option<String>,
+    says: Option<String>,
+}
+
+impl Size {
+    /// The name, the key, the input and the value of a header.
+    pub(super) fn parts(&self) -> [String; 4] {
+        let long = self.of.as_deref().unwrap_or("k").repeat(self.count);
+        let long = self.within.as_deref().unwrap_or("{}").replace("{}", &long);
+        ["name", "key", "input", "header"]
+            .map(|part| if part == self.part { long.clone() } else { "f".to_owned() })
+    }
+
+    /// A server that refuses all that it gets.
+    pub(super) fn server() -> Server {
+        let server = Server::new(Kind::Engine);
+        let head = ["403 No", "halfmoon-in-reply-to: {id}; status=403; length={length}"];
+        server.answer_with(&head, &json!({ "error": { "code": "forbidden" } }));
+        server
+    }
+
+    /// Checks the error that the request has got.
+    pub(super) fn check(&self, server: &Server, code: &str, message: &str) {
+        assert_eq!(code, self.code.as_deref().unwrap_or("forbidden"), "{self:?}: {message}");
+        assert!(
+            self.says.as_ref().is_none_or(|says| message.contains(says)),
+            "{self:?}: {message}"
+        );
+        assert_eq!(server.answered().len(), usize::from(self.code.is_none()), "{self:?}");
     }
 }
 
