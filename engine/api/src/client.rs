@@ -22,6 +22,7 @@ pub use credentials::{Credentials, Token};
 use error::Failure;
 pub use error::{Error, ErrorReply, NotSent, SetupError};
 pub use feed::Feed;
+use feed::Unbegun;
 use halfmoon_wire::broken;
 pub use request::{Outcome, Request, Returned};
 #[cfg(test)]
@@ -46,6 +47,7 @@ pub struct Client {
     namespace: Option<String>,
     /// Set if calls go to all engines, with the time since which they do.
     spread: Option<(Mutex<Spread>, Instant)>,
+    unbegun: Unbegun,
 }
 
 impl Client {
@@ -68,7 +70,14 @@ impl Client {
 
     pub(crate) const fn of(servers: Servers) -> Self {
         let (preferred, has_succeeded) = (AtomicUsize::new(0), AtomicBool::new(false));
-        Self { servers, preferred, has_succeeded, namespace: None, spread: None }
+        Self {
+            servers,
+            preferred,
+            has_succeeded,
+            namespace: None,
+            spread: None,
+            unbegun: Unbegun::new(),
+        }
     }
 
     /// The address that is tried first.
@@ -114,6 +123,10 @@ impl Client {
 
     pub(crate) async fn try_send<T>(&self, request: &Request<T>) -> Result<T, Failure> {
         request.check_form()?;
+        if request.is_change() && !broken!(ChangeOvertakesReader) {
+            self.begin_readers().await;
+        }
+
         let mut servers = self.servers.current();
         let chosen = self.choose(request, servers.len());
         let first = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));

@@ -194,9 +194,10 @@ hm_client_answer *hm_client_next(const hm_client *client);
 /* Frees an answer, before or after its client. It may be null. */
 void hm_client_answer_free(hm_client_answer *answer);
 
-/* Begins to read a feed, on a connection of its own, and returns at once. It copies the request. If an
- * engine fails, the reader goes on at another one. Returns null if an argument is invalid, or the system
- * refuses a descriptor. */
+/* Begins to read a feed, on a connection of its own. With a cursor or a snapshot, it returns at once. With
+ * neither, it waits for the first event or error, so that the feed has each later commit. It copies the
+ * request. If an engine fails, the reader goes on at another one. Returns null if an argument is invalid, or
+ * the system refuses a descriptor. */
 hm_client_feed *hm_client_changes(const hm_client *client, const hm_client_feed_request *request);
 
 /* A descriptor for poll or epoll, which is readable while events wait. Do not read or close it. It is -1 for

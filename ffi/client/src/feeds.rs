@@ -27,6 +27,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
+    /// A reader that begins now has done so when this returns: its first event waits, or its first error.
     pub(crate) fn start(
         (client, runtime): (Arc<Client>, &Handle),
         table: String,
@@ -35,6 +36,7 @@ impl Feed {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK | EventfdFlags::SEMAPHORE;
         let descriptor = Arc::new(eventfd(0, flags)?);
         let ((sender, events), counter) = (mpsc::channel(WAITING_MAX), Arc::clone(&descriptor));
+        let begins_now = query.after.is_none() && query.snapshot != Some(true);
         let task = runtime.spawn(async move {
             let mut feed = client.changes(&table, query);
             while let Ok(place) = sender.reserve().await {
@@ -48,6 +50,12 @@ impl Feed {
                 }
             }
         });
+
+        if begins_now {
+            // The reader gives an error if no engine sends anything for a minute. So this wait ends.
+            let mut ready = [PollFd::new(&*descriptor, PollFlags::IN)];
+            rustix::io::retry_on_intr(|| poll(&mut ready, None)).inspect_err(|_| task.abort())?;
+        }
         Ok(Self {
             events: events.into(),
             descriptor,

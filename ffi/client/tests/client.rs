@@ -328,7 +328,9 @@ fn a_reader_goes_on_after_its_last_event() {
         let request = hm_client_feed_request { table: c"t".as_ptr(), ..std::mem::zeroed() };
         let (feed, mut lines) = (hm_client_changes(client.0, &request), Vec::new());
         loop {
-            let pointer = hm_client_feed_next(feed, GIVE_UP_AFTER.as_millis() as u64);
+            // The reader begins now, so its first event is there already.
+            let wait_ms = if lines.is_empty() { 0 } else { GIVE_UP_AFTER.as_millis() as u64 };
+            let pointer = hm_client_feed_next(feed, wait_ms);
             let event = pointer.as_ref().unwrap();
             let [kind, cursor, code] = [event.kind, event.cursor, event.code]
                 .map(|it| CStr::from_ptr(it).to_string_lossy().into_owned());

@@ -296,6 +296,43 @@ def test_a_client_refuses_what_an_engine_would_refuse_by_its_size(kind: type[Any
         assert len(server.answered) == ("code" not in case)
 
 
+def test_a_reader_that_begins_now_has_its_cursor_before_its_client_sends_a_change() -> None:
+    event = {"cursor": "c", "kind": "heartbeat", "position": 1, "changes": []}
+    feed = {"head": ["200 OK", "content-type: text/event-stream"], "body": f"data: {json.dumps(event)}\n"}
+    gone = {"head": ["410 Gone"], "body": json.dumps({"error": {"code": "cursor_gone", "message": "no"}})}
+    table, changes, resolve = (
+        hm.Table("t", int),
+        "/v1/tables/t/changes?exact=true",
+        "/v1/tables/t/resolve?key=k",
+    )
+
+    async def read(client: hm.AsyncClient, server: Server) -> None:
+        _with_snapshot, events = client.changes(table, snapshot=True), client.changes(table)
+        client.changes(table, key="dropped")
+        await asyncio.gather(*(client.resolve(table, "k", 1) for _ in range(2)), return_exceptions=True)
+        assert (await anext(events)).cursor == "c"
+        server.answer = gone
+        with pytest.raises(hm.ApiError, match="cursor_gone"):
+            await anext(events)
+
+        # If the reader cannot begin, the change is sent, and the reader gets the error.
+        events = client.changes(table)
+        for request in (client.resolve(table, "k", 1), anext(events)):
+            with pytest.raises(hm.ApiError, match="cursor_gone"):
+                await request
+
+    with Server(answer=feed) as server:
+        asyncio.run(read(hm.AsyncClient(server.address), server))
+        paths = [request.path for request in server.answered]
+        assert paths == [changes, resolve, resolve, f"{changes}&after=c", changes, resolve]
+
+    with Server(answer=feed) as server, hm.Client(server.address) as client:
+        _with_snapshot, events = client.changes(table, snapshot=True), client.changes(table)
+        assert [request.path for request in server.answered] == [changes]
+        assert next(events).cursor == "c"
+        events.close()
+
+
 def test_a_change_without_a_key_is_not_repeated_after_a_page() -> None:
     with Server() as server, hm.Client(server.address, retry_for=5) as client:
         server.begin("moves and shows a page")

@@ -4,11 +4,14 @@
 //!   repeated, wherever a connection breaks.
 //! - R2. A connection that is silent for three heartbeats is broken.
 //! - R3. The program gets a heartbeat only if that has a new cursor.
+//! - R4. A reader without a cursor or a snapshot begins *now*. [`Client::changes`] cannot wait for an engine.
+//!   So before the client sends a change, it gets the first event for each such reader that was never asked.
 //!
 //! Python has the same rules. All clients run the cases in `tests/feeds.json`.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -16,7 +19,7 @@ use halfmoon_wire::broken;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::{Method, StatusCode};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::call::Retries;
 use super::error::Failure;
@@ -29,6 +32,8 @@ use crate::{ErrorAnswer, header, path};
 const SILENCE_MAX: Duration = Duration::from_secs(3 * HEARTBEAT_EVERY_S);
 /// The longest line. The longest record takes less, however it is escaped.
 const LINE_MAX_BYTES: usize = 16 << 20;
+/// How long a change waits for the first events of readers (R4). It allows for one engine that is down.
+const BEGIN_WITHIN: Duration = Duration::from_secs(5);
 
 /// A reader of a feed, from [`Client::changes`]. It has a connection of its own.
 #[derive(Debug)]
@@ -39,6 +44,42 @@ pub struct Feed<'a> {
     /// The index of the server that is read, or is tried next.
     server: usize,
     stream: Option<Stream>,
+    /// Set if the reader begins now, until it is first asked.
+    beginning: Option<Arc<SharedBeginning>>,
+}
+
+/// What a reader that begins now shares with its client (R4).
+#[derive(Debug)]
+enum Beginning {
+    Unasked {
+        table: String,
+        query: ChangesQuery,
+        server: usize,
+    },
+    /// The client has asked for the reader's first event.
+    First(Result<Event, Error>),
+    /// The reader goes on by itself.
+    Taken,
+}
+
+/// It is locked while the client asks, so that all changes wait for the same event.
+type SharedBeginning = tokio::sync::Mutex<Beginning>;
+
+/// The readers of a client that begin now, and may not have been asked. It has no more entries than the
+/// program has had such readers at once.
+#[derive(Debug)]
+pub(super) struct Unbegun(Mutex<Vec<Weak<SharedBeginning>>>);
+
+impl Unbegun {
+    pub(super) const fn new() -> Self {
+        Self(Mutex::new(Vec::new()))
+    }
+
+    fn readers(&self) -> MutexGuard<'_, Vec<Weak<SharedBeginning>>> {
+        let mut readers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        readers.retain(|reader| reader.strong_count() > 0);
+        readers
+    }
 }
 
 /// The lines of one answer.
@@ -52,6 +93,9 @@ struct Stream {
 
 impl Client {
     /// Reads the feed of a table, NAME or NAMESPACE/NAME. The reader connects when it is first asked.
+    ///
+    /// Without a cursor or a snapshot, the feed has each change that this client sends from now on. For the
+    /// changes of others, it begins with its first event, which comes at once.
     ///
     /// ```no_run
     /// # use halfmoon_api::{Client, Error, feeds::ChangesQuery};
@@ -69,12 +113,37 @@ impl Client {
             Some(_) => RandomState::new().hash_one(()) as usize >> 1,
             None => self.preferred.load(Ordering::Relaxed),
         };
-        Feed {
-            client: self,
-            table: self.in_namespace(table).into_owned(),
-            query,
-            server,
-            stream: None,
+        let table = self.in_namespace(table).into_owned();
+
+        let begins_now = query.after.is_none() && query.snapshot != Some(true);
+        let beginning = begins_now.then(|| {
+            let unasked = Beginning::Unasked { table: table.clone(), query: query.clone(), server };
+            let beginning = Arc::new(SharedBeginning::new(unasked));
+            self.unbegun.readers().push(Arc::downgrade(&beginning));
+            beginning
+        });
+        Feed { client: self, table, query, server, stream: None, beginning }
+    }
+
+    /// Gets the first event of each reader that begins now, and was never asked (R4).
+    pub(super) async fn begin_readers(&self) {
+        let mut deadline = None;
+        let readers = self.unbegun.readers().clone();
+        for reader in readers {
+            let Some(shared) = reader.upgrade() else { continue };
+            let mut beginning = shared.lock().await;
+            if let Beginning::Unasked { table, query, server } = &*beginning {
+                let (table, query, server) = (table.clone(), query.clone(), *server);
+                let mut feed =
+                    Feed { client: self, table, query, server, stream: None, beginning: None };
+                let deadline = *deadline.get_or_insert_with(|| Instant::now() + BEGIN_WITHIN);
+                let first = timeout_at(deadline, Box::pin(feed.read())).await;
+                *beginning = Beginning::First(first.unwrap_or_else(|_| {
+                    let why = "no engine has begun the feed before this client sent a change";
+                    Err(Error::Unknown { why: why.to_owned(), id: None })
+                }));
+            }
+            self.unbegun.readers().retain(|other| !other.ptr_eq(&reader));
         }
     }
 }
@@ -84,6 +153,18 @@ impl Feed<'_> {
     /// anything for a minute. After an error, or if the future is dropped, the next call goes on where this
     /// one was.
     pub async fn next(&mut self) -> Result<Event, Error> {
+        if let Some(shared) = &self.beginning {
+            let beginning = std::mem::replace(&mut *shared.lock().await, Beginning::Taken);
+            self.beginning = None;
+            if let Beginning::First(first) = beginning {
+                self.query.after = first.as_ref().ok().map(|event| event.cursor.clone());
+                return first;
+            }
+        }
+        self.read().await
+    }
+
+    async fn read(&mut self) -> Result<Event, Error> {
         let mut retries = Retries::new(Duration::MAX);
         loop {
             let failure = match self.receive().await {

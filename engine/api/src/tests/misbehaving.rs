@@ -345,3 +345,40 @@ fn a_reader_goes_on_after_its_last_event() {
     test();
     broken::assert_found(&[("FeedClientForgetsCursor", test)]);
 }
+
+#[test]
+fn a_reader_that_begins_now_has_its_cursor_before_its_client_sends_a_change() {
+    fn test() {
+        let event = json!({ "cursor": "c", "kind": "heartbeat", "position": 1, "changes": [] });
+        let (head, body) =
+            (["200 OK", "content-type: text/event-stream"], format!("data: {event}\n"));
+        let head = head.map(str::to_owned).into();
+        let server = Server::answering(Answer { head, body, ..Answer::default() });
+        let client = Client::from(server.address);
+        let paths = || Vec::from_iter(server.answered().into_iter().map(|request| request.path));
+
+        block_on(async {
+            let snapshot = ChangesQuery { snapshot: Some(true), ..ChangesQuery::default() };
+            let _with_snapshot = client.changes("other", snapshot);
+            drop(client.changes("dropped", ChangesQuery::default()));
+            let mut feed = client.changes("t", ChangesQuery::default());
+            let call = Request::invoke("f", "");
+            drop(tokio::join!(client.send(&call), client.send(&call)));
+            let invoke = "/v1/functions/f/invoke";
+            assert_eq!(paths(), ["/v1/tables/t/changes", invoke, invoke]);
+
+            assert_eq!(feed.next().await.unwrap().cursor, "c");
+            server.answer_with(&["410 Gone"], &json!({ "error": { "code": "cursor_gone" } }));
+            assert_eq!(feed.next().await.unwrap_err().code(), Some(&ErrorCode::CursorGone));
+            assert_eq!(paths()[3..], ["/v1/tables/t/changes?after=c"]);
+
+            // If the reader cannot begin, the change is sent, and the reader gets the error.
+            let mut feed = client.changes("t", ChangesQuery::default());
+            client.send(&call).await.unwrap_err();
+            assert_eq!(feed.next().await.unwrap_err().code(), Some(&ErrorCode::CursorGone));
+            assert_eq!(paths()[4..], ["/v1/tables/t/changes", invoke]);
+        });
+    }
+    test();
+    broken::assert_found(&[("ChangeOvertakesReader", test)]);
+}

@@ -81,9 +81,10 @@ struct OwnedEvent {
     _texts: [CString; 4],
 }
 
-/// Begins to read a feed, on a connection of its own, and returns at once. It copies the request. If an
-/// engine fails, the reader goes on at another one. Returns null if an argument is invalid, or the system
-/// refuses a descriptor.
+/// Begins to read a feed, on a connection of its own. With a cursor or a snapshot, it returns at once. With
+/// neither, it waits for the first event or error, so that the feed has each later commit. It copies the
+/// request. If an engine fails, the reader goes on at another one. Returns null if an argument is invalid, or
+/// the system refuses a descriptor.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_client_changes(
     client: *const hm_client,

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import ssl
 import time
+import weakref
 from collections.abc import AsyncGenerator, Generator, Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
 from halfmoon import _settings
 from halfmoon._exchanges import CallState, Cluster, Exchange, Running
-from halfmoon._feeds import Event, Reader, query_of
-from halfmoon._http import AsyncConnections, BlockingConnections, Request, run_blocking
+from halfmoon._feeds import BEGIN_WITHIN_S, AsyncReader, Event, Reader, query_of, read_blocking
+from halfmoon._http import AsyncConnections, BlockingConnections, Request
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
 
 Headers = Mapping[str, str] | None
@@ -167,16 +167,13 @@ class Client(Settings):
     ) -> Generator[Event[T], None, None]:
         """Reads the feed of a table: after a cursor, or else after a snapshot, or else from now on.
 
+        From now on means that this waits for an engine, and that the feed has each later commit.
+
         If an engine fails, this goes on at another one. It raises `Unavailable` if none answers for
         `retry_for`, and `ApiError` with the code `cursor_gone` if the feed lacks commits after the cursor.
         """
         query = query_of(key, prefix, after, snapshot=snapshot)
-        with contextlib.closing(Reader(self._cluster, self._connections.all, table, query)) as reader:
-            while True:
-                if isinstance(step := run_blocking(reader.step()), Event):
-                    yield step
-                else:
-                    time.sleep(step)
+        return read_blocking(Reader(self._cluster, self._connections.all, table, query))
 
     def close(self) -> None:
         """Closes the idle connections."""
@@ -236,6 +233,8 @@ class AsyncClient(Settings):
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
         self._connections = AsyncConnections(tls)
+        # The readers that begin now, and may not have been asked. Only the program keeps them alive.
+        self._unbegun: set[weakref.ref[AsyncReader[Any]]] = set()
 
     @overload
     async def call(
@@ -316,7 +315,7 @@ class AsyncClient(Settings):
         """Gives a promise its value. Raises `ApiError` if it has another one."""
         await self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
 
-    async def changes(
+    def changes(
         self,
         table: Table[T],
         *,
@@ -327,16 +326,18 @@ class AsyncClient(Settings):
     ) -> AsyncGenerator[Event[T], None]:
         """Reads the feed of a table: after a cursor, or else after a snapshot, or else from now on.
 
+        From now on means each change that this client sends later. For the changes of others, the feed begins
+        with its first event, which comes at once.
+
         If an engine fails, this goes on at another one. It raises `Unavailable` if none answers for
         `retry_for`, and `ApiError` with the code `cursor_gone` if the feed lacks commits after the cursor.
         """
         query = query_of(key, prefix, after, snapshot=snapshot)
-        with contextlib.closing(Reader(self._cluster, self._connections.all, table, query)) as reader:
-            while True:
-                if isinstance(step := await reader.step(), Event):
-                    yield step
-                else:
-                    await asyncio.sleep(step)
+        reader = Reader(self._cluster, self._connections.all, table, query)
+        shared = AsyncReader(reader)
+        if reader.begins_now:
+            self._unbegun.add(weakref.ref(shared, self._unbegun.discard))
+        return shared.events()
 
     def close(self) -> None:
         """Closes the idle connections."""
@@ -348,11 +349,21 @@ class AsyncClient(Settings):
     async def __aexit__(self, *exception: object) -> None:
         self.close()
 
+    async def _begin_readers(self) -> None:
+        end = time.monotonic() + BEGIN_WITHIN_S
+        for known in list(self._unbegun):
+            # After a fork, no task would give the reader's lock back.
+            if (reader := known()) and reader.process == os.getpid():
+                await reader.begin(end)
+            self._unbegun.discard(known)
+
     async def _run(self, exchange: Exchange[T]) -> T:
         try:
             step = next(exchange)
             while True:
                 if isinstance(step, Request):
+                    if self._unbegun and step.method != "GET":
+                        await self._begin_readers()
                     step = exchange.send(await self._connections.send(step))
                 else:
                     await asyncio.sleep(step)

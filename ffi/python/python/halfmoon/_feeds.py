@@ -4,15 +4,22 @@ R1. A request names the cursor of the last event that the program has got. So no
     wherever a connection breaks.
 R2. A connection that is silent for three heartbeats is broken.
 R3. The program gets a heartbeat only if that has a new cursor.
+R4. A reader without a cursor or a snapshot begins *now*. A blocking client waits for its first event.
+    `AsyncClient.changes` cannot. So before that client sends a change, it gets the first event for each such
+    reader that was never asked.
 
 Rust has the same rules. All clients run the cases in its `feeds.json`.
 """
 
+import asyncio
 import base64
+import contextlib
 import json
 import os
 import random
+import threading
 import time
+from collections.abc import AsyncGenerator, Generator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Generic
@@ -20,13 +27,15 @@ from urllib.parse import urlencode
 
 from halfmoon._answers import CODES, Answer
 from halfmoon._connection import Connection
-from halfmoon._errors import Invalid, Unavailable, Unreadable
+from halfmoon._errors import ApiError, Invalid, Unavailable, Unreadable
 from halfmoon._exchanges import PAUSE_FIRST_S, PAUSE_MAX_S, Cluster, failure_of
-from halfmoon._http import Connections, NoAnswer, Request
+from halfmoon._http import Connections, NoAnswer, Request, run_blocking
 from halfmoon._sizes import check_key
 from halfmoon._types import EPOCH, Key, T, Table, key_bytes
 
 SILENCE_MAX_S = 15.0
+# The seconds that a change waits for the first events of readers (R4). One engine may be down.
+BEGIN_WITHIN_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -84,6 +93,7 @@ class Reader(Generic[T]):
         self._connection: Connection | None = None
         self._pause_s = PAUSE_FIRST_S
         self._failing_since: float | None = None
+        self.begins_now = not query.keys() & {"after", "snapshot"}
 
     async def step(self) -> Event[T] | float:
         """Returns the next event, or the seconds until the next step."""
@@ -140,6 +150,81 @@ class Reader(Generic[T]):
             is_sole=True,
             is_unprobed=True,
         )
+
+
+def read_blocking(reader: Reader[T]) -> Generator[Event[T], None, None]:
+    """A reader that begins now has its first event when this returns (R4)."""
+
+    def read() -> Generator[Event[T], None, None]:
+        with contextlib.closing(reader):
+            while True:
+                if isinstance(step := run_blocking(reader.step()), Event):
+                    yield step
+                else:
+                    time.sleep(step)
+
+    def read_from(first: Event[T]) -> Generator[Event[T], None, None]:
+        with contextlib.closing(events):
+            yield first
+            yield from events
+
+    events = read()
+    return read_from(next(events)) if reader.begins_now else events
+
+
+class AsyncReader(Generic[T]):
+    """A reader for asyncio. Its client may get its first event for it, in any event loop (R4)."""
+
+    def __init__(self, reader: Reader[T]) -> None:
+        self._reader = reader
+        # It is locked while the client asks, so that all changes wait for the same event.
+        self._asking, self.process = threading.Lock(), os.getpid()
+        self._is_asked = False
+        self._first: Event[T] | Exception | None = None
+
+    async def begin(self, end: float) -> None:
+        """Gets the first event before the time `end`, unless the reader was asked for it."""
+        async with self._turn():
+            if self._is_asked:
+                return
+            try:
+                async with asyncio.timeout(end - time.monotonic()):
+                    self._first = await self._next()
+            except TimeoutError:
+                self._first = Unavailable("no engine has begun the feed before this client sent a change")
+            except (ApiError, Unavailable) as error:
+                self._first = error
+            finally:
+                # The program may never come for the other events.
+                self._reader.close()
+            self._is_asked = True
+
+    async def events(self) -> AsyncGenerator[Event[T], None]:
+        async with self._turn():
+            self._is_asked = True
+        if isinstance(self._first, Exception):
+            raise self._first
+        if self._first:
+            yield self._first
+        with contextlib.closing(self._reader):
+            while True:
+                yield await self._next()
+
+    async def _next(self) -> Event[T]:
+        while True:
+            if isinstance(step := await self._reader.step(), Event):
+                return step
+            await asyncio.sleep(step)
+
+    @contextlib.asynccontextmanager
+    async def _turn(self) -> AsyncGenerator[None, None]:
+        # A lock of asyncio belongs to one loop. The task that has this one keeps it for `BEGIN_WITHIN_S`.
+        while not self._asking.acquire(blocking=False):  # noqa: ASYNC110
+            await asyncio.sleep(PAUSE_FIRST_S)
+        try:
+            yield
+        finally:
+            self._asking.release()
 
 
 def query_of(key: Key | None, prefix: Key | None, after: str | None, *, snapshot: bool) -> dict[str, str]:
