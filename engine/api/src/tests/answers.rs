@@ -19,7 +19,10 @@ fn rewrite_as<T: Serialize + DeserializeOwned>(document: &Value) -> Value {
 
 /// The forms of an invocation. They are read and written by hand.
 fn invocations() -> [Value; 9] {
-    let ended = |key: &str, end: Value| json!({ "id": "7a", "status": "finished", "state": "finished", "cursor": 9, key: end });
+    let ended = |key: &str, end: Value| {
+        let state = "finished";
+        json!({ "id": "7a", "status": state, "state": state, "cursor": 9, key: end })
+    };
     [
         json!({ "id": "7a", "status": "accepted" }),
         json!({ "id": "7a", "status": "running" }),
