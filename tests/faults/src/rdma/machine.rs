@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::net::Ipv4Addr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -99,10 +100,7 @@ impl Machine {
         time_max: Duration,
     ) -> anyhow::Result<Outcome> {
         let name = script.file_name().context("the script has no name")?;
-        let shared = self.share.join(name);
-        if shared != script {
-            fs::copy(script, &shared)?;
-        }
+        copy_unless_same(script, &self.share.join(name))?;
 
         let mut command = self.command(&name.to_string_lossy());
         if let Clock::Slow = clock {
@@ -205,4 +203,30 @@ fn emulator(image: &Image, disk: &Path, words: &str) -> Command {
     let disk = disk.display();
     command.args(["-drive", &format!("file={disk},if=virtio,format=raw,cache=unsafe")]);
     command
+}
+
+/// A file that is copied onto itself would be empty, and an empty script passes.
+fn copy_unless_same(from: &Path, to: &Path) -> std::io::Result<()> {
+    let identity = |path| fs::metadata(path).map(|file| (file.dev(), file.ino()));
+    if identity(to).ok() != Some(identity(from)?) {
+        fs::copy(from, to)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_script_that_is_shared_already_keeps_its_text() {
+        let share = tempfile::tempdir().unwrap();
+        let [script, link, copy] = ["script", "link", "copy"].map(|name| share.path().join(name));
+        fs::write(&script, "exit 1").unwrap();
+        std::os::unix::fs::symlink(&script, &link).unwrap();
+        for to in [&script, &copy] {
+            copy_unless_same(&link, to).unwrap();
+            assert_eq!(fs::read_to_string(to).unwrap(), "exit 1");
+        }
+    }
 }
