@@ -103,7 +103,7 @@ pub(crate) fn mutants() -> anyhow::Result<bool> {
     println!("{tally}");
 
     let mut command = cargo();
-    command.args(["run", "--quiet", "--package", "halfmoon-protocol"]);
-    command.args(["--features", "mutants", "--bin", "mutants"]);
+    command.args(["run", "--quiet", "--bin=mutants", "--profile", test::EXHAUSTIVE_PROFILE]);
+    command.args(test::EXHAUSTIVE);
     Ok(succeeds(&mut command)? && tally.passed > 0 && tally.failed.is_empty())
 }

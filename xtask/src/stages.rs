@@ -141,7 +141,7 @@ const CHAOS_CASES: &[&str] =
     &["chaos --reboots", "chaos --split", "chaos --etcd-outage=30", "chaos --round-trip-ms=200"];
 
 const IN_LEDGER: &[Stage] = &[
-    stage(AllTests, "exhaustive tests", 90, Tests(Group::Exhaustive))
+    stage(AllTests, "exhaustive tests", 90, Code(test::exhaustive))
         .due_by(&["engine/protocol", "transport/wire"]),
     stage(AllTests, "tests of benchmarks", 90, Tests(Group::Benchmarks)).due_by(&["bench"]),
     stage(AllTests, "new projects and C++", 90, Tests(Group::Projects)).due_by(&[

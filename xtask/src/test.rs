@@ -16,6 +16,10 @@ use crate::{build, run};
 /// names, and returns. It is then counted as skipped, and not as passed.
 const SKIP_FILE: &str = "HALFMOON_SKIP_FILE";
 
+/// The arguments of cargo for the exhaustive tests, and their profile.
+pub(crate) const EXHAUSTIVE: &[&str] = &["--package=halfmoon-protocol", "--features=mutants"];
+pub(crate) const EXHAUSTIVE_PROFILE: &str = "exhaustive";
+
 /// How many lines of a failed test's output are repeated at the end. The message of a panic is among them,
 /// unless the test has printed more than that.
 const DETAIL_LINES_MAX: usize = 40;
@@ -57,8 +61,9 @@ fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
 
     let names = arguments.filter.as_deref();
-    let mut tally =
-        Tally::timed("unit and integration tests", || cargo_tests(arguments, names, None))?;
+    let mut tally = Tally::timed("unit and integration tests", || {
+        cargo_tests(&packages(arguments), names, None)
+    })?;
     if arguments.filter.is_none() {
         tally.add(Tally::timed("doctests", || doc_tests(arguments))?);
     }
@@ -71,14 +76,23 @@ pub(crate) fn group(group: Group) -> anyhow::Result<Tally> {
     let program = (group != Group::Quick).then(build::program).transpose()?;
     let filters = group.filters(&groups::slow_names()?);
     let tally =
-        cargo_tests(&Arguments::default(), filters.iter().map(String::as_str), program.as_deref())?;
+        cargo_tests(&["--workspace"], filters.iter().map(String::as_str), program.as_deref())?;
     anyhow::ensure!(tally != Tally::default(), "the group {group:?} has no tests");
+    Ok(tally)
+}
+
+/// Runs the exhaustive tests of the protocols. No other build has them.
+pub(crate) fn exhaustive() -> anyhow::Result<Tally> {
+    let profile = if has("cargo-nextest") { "--cargo-profile" } else { "--profile" };
+    let build = [EXHAUSTIVE, &[profile, EXHAUSTIVE_PROFILE]].concat();
+    let tally = cargo_tests(&build, ["check::"], None)?;
+    anyhow::ensure!(tally != Tally::default(), "there are no exhaustive tests");
     Ok(tally)
 }
 
 /// Runs the unit and integration tests whose names contain one of these.
 pub(crate) fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Tally> {
-    cargo_tests(&Arguments::default(), names, None)
+    cargo_tests(&["--workspace"], names, None)
 }
 
 pub(crate) fn all_doctests() -> anyhow::Result<Tally> {
@@ -92,11 +106,11 @@ fn packages(arguments: &Arguments) -> Vec<&str> {
     }
 }
 
-/// Runs unit and integration tests, with nextest if it is installed. `filters` are arguments of libtest,
-/// which nextest knows, too. `tests/cluster` runs `program`, if there is one, and not the command of its own
-/// build.
+/// Runs unit and integration tests, with nextest if it is installed. `build` are arguments of cargo.
+/// `filters` are those of libtest, which nextest knows, too. `tests/cluster` runs `program`, if there is one,
+/// and not the command of its own build.
 fn cargo_tests<'a>(
-    arguments: &Arguments,
+    build: &[&str],
     filters: impl IntoIterator<Item = &'a str>,
     program: Option<&Path>,
 ) -> anyhow::Result<Tally> {
@@ -111,10 +125,10 @@ fn cargo_tests<'a>(
     } else {
         // Doctests are a stage of their own, because nextest does not run them. But with `--tests`, cargo
         // does not build the examples that tests deploy.
-        build::tests(&packages(arguments))?;
+        build::tests(build)?;
         command.args(["test", "--quiet", "--no-fail-fast", "--tests"]);
     }
-    command.args(packages(arguments)).arg("--").args(filters).env(SKIP_FILE, &skip_file);
+    command.args(build).arg("--").args(filters).env(SKIP_FILE, &skip_file);
     command.envs(program.map(|program| (build::PROGRAM_UNDER_TEST, program)));
 
     let output = if nextest { Output::Stderr } else { Output::Stdout };

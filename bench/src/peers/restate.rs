@@ -51,6 +51,7 @@ pub(super) fn command(directory: &Path) -> anyhow::Result<Command> {
     }
     command.args(["sh", "-c", SCRIPT, "restate"]).arg(server(&modules)).args(handlers);
     command.current_dir(directory).env("RESTATE_DISABLE_TELEMETRY", "true");
+    command.env_remove("MALLOC_CONF");
     Ok(command)
 }
 

@@ -147,7 +147,8 @@ pub(crate) fn free_address() -> anyhow::Result<SocketAddr> {
 pub(crate) fn program(name: &str) -> anyhow::Result<Command> {
     let program = find_program(name).context("it is not installed")?;
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "KILL"]).arg(program);
+    // `cargo run` passes on the compiler's settings for jemalloc, which Redis would take, too.
+    command.args(["--pdeathsig", "KILL"]).arg(program).env_remove("MALLOC_CONF");
     Ok(command)
 }
 

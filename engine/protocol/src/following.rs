@@ -236,7 +236,7 @@ impl PendingCommits {
     }
 
     /// The ids of the commits.
-    #[cfg(any(test, feature = "mutants"))]
+    #[cfg(any(all(test, clippy), feature = "mutants"))]
     pub(crate) fn ids(&self) -> Vec<LocalId> {
         self.list.iter().map(|(commit, _)| commit.local).collect()
     }

@@ -73,7 +73,8 @@ mod boki;
 mod budget;
 pub mod call;
 mod change;
-#[cfg(any(test, feature = "mutants"))]
+// This takes long to compile, so the other tests do without it.
+#[cfg(any(all(test, clippy), feature = "mutants"))]
 pub mod check;
 mod checked;
 mod checkpoint;

@@ -5,7 +5,6 @@ use crate::run::{Output, cargo, tee};
 /// The tests of one stage. A test belongs to the first group of [`Self::ALL`] that selects it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Group {
-    Exhaustive,
     /// The benchmarks, and the demo's other applications.
     Benchmarks,
     /// Projects of `halfmoon new` that are built, the long compilations of C++, and users' endless tests.
@@ -22,8 +21,7 @@ pub(crate) enum Group {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 8] = [
-        Self::Exhaustive,
+    pub(crate) const ALL: [Self; 7] = [
         Self::Benchmarks,
         Self::Projects,
         Self::Browser,
@@ -36,7 +34,6 @@ impl Group {
     /// A group of the ledger selects the tests whose names have one of these parts.
     pub(crate) const fn parts(self) -> &'static [&'static str] {
         match self {
-            Self::Exhaustive => &["check::"],
             Self::Benchmarks => &[
                 "benchmarks::",
                 "the_benchmark_compares",
@@ -165,7 +162,7 @@ mod tests {
     fn each_test_is_in_one_group() {
         let slow = ["each_planted_bug", "benchmarks::a_report", "crash::kills"].map(str::to_owned);
         for (name, group) in [
-            ("check::mutants::each_planted_bug_is_found", Group::Exhaustive),
+            ("tests::each_planted_bug_is_found", Group::Slow),
             ("benchmarks::a_report", Group::Benchmarks),
             ("page::the_page_shows_text_as_text", Group::Browser),
             ("crash::kills", Group::Slow),
