@@ -44,6 +44,8 @@
 -- Q8. A commit whose wait for the standbys is cancelled succeeds with a warning. Its outcome is unknown.
 -- Q9. No step begins while the database lacks the last step of its function, or the last one that the cluster
 --     knows of. A database keeps its commits in order, so it then has all earlier ones, too.
+-- Q10. An error of the database about the data is stored only if no transaction has committed during its run
+--     (`rivals.sql`), or if it repeats. Constraints see the rows of rivals, which the body cannot see.
 
 do $$
 begin

@@ -4,6 +4,8 @@ pub(crate) use halfmoon_connections::describe;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::{DbError, Severity, SqlState};
 
+use crate::rivals::Rejection;
+
 /// The classes of SQLSTATE that are about the data: cardinality, values, constraints, triggers, check
 /// options, and `raise`. All other errors are about the server, its rights or the program, which a person can
 /// mend.
@@ -13,8 +15,10 @@ const CLASS_OF_CONFLICTS: &str = "40";
 
 #[derive(Clone, Debug)]
 pub(crate) enum Failure {
-    /// The database has refused the data, or the body has returned an error. That is the step's outcome.
+    /// The body has returned an error, or a value that cannot be sent. That is the step's outcome.
     Refused(Vec<u8>),
+    /// The database has refused the data. That is the step's outcome, unless a rival has caused it.
+    Rejected(Rejection),
     /// The transaction is rolled back, and may succeed if it runs again.
     Conflict(String),
     /// The attempt has to end. If the commit was sent, the transaction may have happened.
@@ -32,7 +36,7 @@ impl From<tokio_postgres::Error> for Failure {
         } else if class == CLASS_OF_CONFLICTS || is_of_pooler(error) || has_found_step(error) {
             Self::Conflict(text)
         } else if CLASSES_OF_DATA.contains(&class) || is_too_long(error) {
-            Self::Refused(text.into_bytes())
+            Self::Rejected(Rejection::new(error, text))
         } else {
             Self::Trouble(text)
         }
@@ -42,7 +46,9 @@ impl From<tokio_postgres::Error> for Failure {
 impl Failure {
     pub(crate) fn text(&self) -> String {
         match self {
-            Self::Refused(error) => String::from_utf8_lossy(error).into_owned(),
+            Self::Refused(error) | Self::Rejected(Rejection { error, .. }) => {
+                String::from_utf8_lossy(error).into_owned()
+            }
             Self::Conflict(text) | Self::Trouble(text) => text.clone(),
         }
     }

@@ -17,7 +17,7 @@
 //!
 //! A step is a side effect whose transaction also stores its own result, in the table `halfmoon.steps`. An
 //! attempt that finds the result there commits nothing else. `schema.sql` has the table and the rules, Q1 to
-//! Q9. `docs/sql.md` is the manual.
+//! Q10. `docs/sql.md` is the manual.
 #![forbid(unsafe_code)]
 
 mod early;
@@ -26,6 +26,7 @@ mod gone_back;
 mod outcome;
 mod parameter;
 mod pool;
+mod rivals;
 mod sql;
 mod statement;
 mod step;

@@ -8,6 +8,7 @@ use tokio_postgres::types::{ToSql, Type};
 use crate::failure::{Failure, in_time, is_of_pooler};
 use crate::parameter::{Parameter, fit_times};
 use crate::pool::{Connection, RUNTIME};
+use crate::rivals::Rejection;
 use crate::statement::ends_transaction;
 
 /// The most queries that a connection remembers. One that it has forgotten costs one more round trip.
@@ -174,7 +175,9 @@ async fn describe(
 /// A failure as the body sees it.
 fn error_of(failure: &Failure) -> Error {
     match failure {
-        Failure::Refused(error) => Error::app_bytes(error.clone()),
+        Failure::Refused(error) | Failure::Rejected(Rejection { error, .. }) => {
+            Error::app_bytes(error.clone())
+        }
         Failure::Conflict(text) | Failure::Trouble(text) => Error::retry(text),
     }
 }

@@ -12,11 +12,12 @@ use halfmoon::embed::{ErrorKind, SqlStep as Step};
 use halfmoon::{Error, Result};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, SimpleQueryMessage};
+use tokio_postgres::{Client, SimpleQueryMessage, SimpleQueryRow};
 
 use crate::early::{Early, has_run};
 use crate::failure::{Failure, describe, in_time};
 use crate::pool::{Connection, Pool, RUNTIME};
+use crate::rivals::{self, Rejections};
 use crate::survey::Survey;
 use crate::{AsyncSql, Isolation, Postgres, gone_back, outcome};
 
@@ -64,8 +65,8 @@ enum Run {
 
 /// How a transaction has begun.
 enum Begun {
-    /// The body has to run.
-    Anew(Run),
+    /// The body has to run. Only a pessimistic run knows its snapshot.
+    Anew { run: Run, snapshot: Option<String> },
     /// An earlier attempt has stored this outcome.
     Stored(Vec<u8>),
 }
@@ -111,6 +112,7 @@ impl Job {
         let deadline = Instant::now() + self.limit;
 
         let (mut refusal, mut runs): (Option<Vec<u8>>, u32) = (None, 0);
+        let mut rejections = Rejections::new(self.limit);
         let trouble = loop {
             runs += 1;
             let run = match self.step {
@@ -132,7 +134,14 @@ impl Job {
                 }
             };
 
-            match self.run_once(pool, run, early.take(), deadline, body).await {
+            let ended = match self.run_once(pool, run, early.take(), deadline, body).await {
+                // Q10
+                Err(Stop::Failed(Failure::Rejected(rejection))) if rejections.add(&rejection) => {
+                    Err(Failure::Refused(rejection.error).into())
+                }
+                ended => ended,
+            };
+            match ended {
                 Ok(outcome) => return Ok(outcome),
                 Err(Stop::Ended(Error::Retry { .. }) | Stop::Failed(Failure::Trouble(_)))
                     if is_in_doubt && Instant::now() < deadline => {}
@@ -143,7 +152,9 @@ impl Job {
                 Err(Stop::Failed(Failure::Refused(error))) if refusal.is_none() => {
                     refusal = Some(error);
                 }
-                Err(Stop::Failed(Failure::Conflict(_))) if runs < RUNS_MAX => {
+                Err(Stop::Failed(Failure::Conflict(_) | Failure::Rejected(_)))
+                    if runs < RUNS_MAX =>
+                {
                     let pause_ms = fastrand::u64(..1 << runs.min(DOUBLINGS_MAX));
                     sleep(Duration::from_millis(pause_ms)).await;
                 }
@@ -177,21 +188,34 @@ impl Job {
             if let Some(early) = early
                 && let Some(lease) = early.take().await
             {
-                return Ok((lease, Ok(Begun::Anew(run))));
+                return Ok((lease, Ok(Begun::Anew { run, snapshot: None })));
             }
             let lease = pool.connections.lease().await.map_err(Failure::Trouble)?;
             let begun = self.begin(pool, &lease.connection.client, run).await;
             Ok((lease, begun))
         };
         let (mut lease, begun) = in_time(deadline, open).await.flatten()?;
-        let (outcome, is_spoiled) = transact(&mut lease.connection, begun, deadline, body).await;
+        let query_of_rivals = match &begun {
+            Ok(Begun::Anew { snapshot, .. }) => snapshot.as_deref().map(rivals::since),
+            Ok(Begun::Stored(_)) | Err(_) => None,
+        };
+        let (mut outcome, is_spoiled) =
+            transact(&mut lease.connection, begun, deadline, body).await;
 
-        let is_usable = match &outcome {
+        let mut is_usable = match &outcome {
             Ok(_) => true,
             Err(Stop::Failed(Failure::Trouble(_))) => false,
             Err(_) if is_spoiled => false,
             Err(_) => has_run(&lease, &format!("rollback; {AFTER_END}"), deadline).await,
         };
+        if let Err(Stop::Failed(Failure::Rejected(rejection))) = &mut outcome
+            && let Some(query) = query_of_rivals.filter(|_| is_usable)
+        {
+            match in_time(deadline, lease.connection.client.simple_query(&query)).await {
+                Ok(Ok(answer)) => rejection.may_have_rival = value_of(&answer) != Some("f"),
+                Ok(Err(_)) | Err(_) => is_usable = false,
+            }
+        }
         if is_usable {
             pool.connections.give_back(lease);
         }
@@ -210,7 +234,7 @@ impl Job {
                 let Some(step) = self.step.filter(|_| !survey.has_schema) else {
                     let limits = survey.set_limits(self.limit_ms());
                     self.send_begin(client, self.level(survey), &limits).await?;
-                    return Ok(Begun::Anew(run));
+                    return Ok(Begun::Anew { run, snapshot: None });
                 };
                 step
             }
@@ -218,11 +242,14 @@ impl Job {
         };
 
         let (Step { id, at_s }, limit_ms) = (step, self.limit_ms());
-        let lock = format!("select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex')");
-        match value_of(&self.send_begin(client, self.database.isolation, &lock).await?)
-            .map(|text| hex::decode(text).ok())
-        {
-            None => Ok(Begun::Anew(Run::Pessimistic(step))),
+        let lock = format!(
+            "select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex'), \
+             txid_current_snapshot()"
+        );
+        let answer = self.send_begin(client, self.database.isolation, &lock).await?;
+        let snapshot = first_row(&answer).and_then(|row| row.try_get(1).ok()?).map(str::to_owned);
+        match value_of(&answer).map(|text| hex::decode(text).ok()) {
+            None => Ok(Begun::Anew { run: Run::Pessimistic(step), snapshot }),
             Some(Some(stored)) => Ok(Begun::Stored(stored)),
             Some(None) => Err(Failure::Trouble("the stored result is damaged".to_owned())),
         }
@@ -281,7 +308,7 @@ async fn transact(
     body: impl AsyncFnOnce(&mut AsyncSql<'_>) -> Result<Vec<u8>>,
 ) -> (Result<Vec<u8>, Stop>, bool) {
     let run = match begun {
-        Ok(Begun::Anew(run)) => run,
+        Ok(Begun::Anew { run, .. }) => run,
         // Q7
         Ok(Begun::Stored(stored)) => {
             let committed = commit(connection, "", deadline).await;
@@ -314,19 +341,24 @@ async fn transact(
 /// Decides what a body has come to. The failure of a statement counts even if the body has ignored it. The
 /// body may only put a refusal into its own words.
 fn judge(returned: Result<Vec<u8>>, failure: Option<Failure>) -> Result<Vec<u8>, Stop> {
-    match (returned, failure) {
-        (Ok(outcome), None) => Ok(outcome),
+    let (error, failure) = match (returned, failure) {
+        (Ok(outcome), None) => return Ok(outcome),
         (Ok(_), Some(failure))
-        | (_, Some(failure @ (Failure::Conflict(_) | Failure::Trouble(_)))) => Err(failure.into()),
+        | (_, Some(failure @ (Failure::Conflict(_) | Failure::Trouble(_)))) => {
+            return Err(failure.into());
+        }
         (Err(error @ (Error::Retry { .. } | Error::Ended(_) | Error::Channel(_))), _) => {
-            Err(Stop::Ended(error))
+            return Err(Stop::Ended(error));
         }
-        (Err(Error::App(error)), _) => Err(Failure::Refused(ErrorKind::Plain.mark(error)).into()),
-        (Err(Error::Expected(error)), _) => {
-            Err(Failure::Refused(ErrorKind::Expected.mark(error)).into())
-        }
-        (Err(error), _) => Err(Failure::Refused(error.to_string().into_bytes()).into()),
+        (Err(Error::App(error)), failure) => (ErrorKind::Plain.mark(error), failure),
+        (Err(Error::Expected(error)), failure) => (ErrorKind::Expected.mark(error), failure),
+        (Err(error), failure) => (error.to_string().into_bytes(), failure),
+    };
+    if let Some(Failure::Rejected(mut rejection)) = failure {
+        rejection.error = error;
+        return Err(Failure::Rejected(rejection).into());
     }
+    Err(Failure::Refused(error).into())
 }
 
 /// Commits after the statement that stores the outcome, if there is one. Deferred constraints fail here.
@@ -380,8 +412,12 @@ async fn prune(pool: Arc<Pool>, name: &str, now_s: u64) {
 
 /// The first value of an answer, unless it is null.
 fn value_of(answer: &[SimpleQueryMessage]) -> Option<&str> {
+    first_row(answer)?.get(0)
+}
+
+fn first_row(answer: &[SimpleQueryMessage]) -> Option<&SimpleQueryRow> {
     answer.iter().find_map(|message| {
         let SimpleQueryMessage::Row(row) = message else { return None };
-        row.get(0)
+        Some(row)
     })
 }

@@ -55,4 +55,6 @@ mod _native {
     const SQL_AFTER_END: &str = include_str!("../../postgres/after_end.sql");
     #[pymodule_export]
     const SQL_GONE_BACK: &str = include_str!("../../postgres/gone_back.sql");
+    #[pymodule_export]
+    const SQL_RIVALS: &str = include_str!("../../postgres/rivals.sql");
 }

@@ -168,10 +168,18 @@ def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
     def database_of(call: dict[str, Any]) -> hm.Postgres:
         return dataclasses.replace(database, isolation=call["isolation"]) if "isolation" in call else database
 
+    def own_statements(call: dict[str, Any]) -> Iterator[Any]:
+        """Lets a rival run the others, each when its turn has come."""
+        for statement in call["statements"]:
+            if statement.startswith("rival: "):
+                query(address, statement.removeprefix("rival: "))
+            else:
+                yield statement
+
     @app.function
     def blocking(ctx: hm.Ctx, call: dict[str, Any]) -> object:
         def body(sql: Sql) -> object:
-            for statement in call["statements"]:
+            for statement in own_statements(call):
                 with contextlib.suppress(*[psycopg.Error] * call.get("ignores_errors", 0)):
                     cursor = sql.execute(statement)
             return cursor.fetchall()[0][0] if cursor.description else None
@@ -183,7 +191,7 @@ def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
     @app.function
     async def with_asyncio(ctx: hm.AsyncCtx, call: dict[str, Any]) -> object:
         async def body(sql: psycopg.AsyncConnection[Any]) -> object:
-            for statement in call["statements"]:
+            for statement in own_statements(call):
                 with contextlib.suppress(*[psycopg.Error] * call.get("ignores_errors", 0)):
                     cursor = await sql.execute(statement)
             return (await cursor.fetchall())[0][0] if cursor.description else None
@@ -230,7 +238,9 @@ def test_steps_do_what_each_case_says(address: str, case: dict[str, Any], name: 
         assert call.get("attempts") in (None, engine.attempts - before)
 
     # Roles belong to the whole server.
-    for role in query(address, "select rolname from pg_roles where rolname in ('tenant', 'visitor')"):
+    for role in query(
+        address, "select rolname from pg_roles where rolname in ('guest', 'tenant', 'visitor')"
+    ):
         query(address, f"drop owned by {role}; drop role {role}")
 
 

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::sync::Arc;
 use std::thread;
 
 use halfmoon::{App, Ctx, Result};
@@ -47,7 +48,7 @@ fn list() -> List {
     toml::from_str(include_str!("../../cases.toml")).unwrap()
 }
 
-fn step(ctx: &mut Ctx, call: Call) -> Result<String> {
+fn step(ctx: &mut Ctx, call: Call, rival: impl Fn(&str)) -> Result<String> {
     let Call { statements, is_read, isolation, first, ignores_errors, .. } = call;
     let levels = [Isolation::Serializable, Isolation::RepeatableRead, Isolation::ReadCommitted];
     let named = levels.into_iter().filter(|it| isolation.as_deref() == Some(it.name()));
@@ -59,6 +60,10 @@ fn step(ctx: &mut Ctx, call: Call) -> Result<String> {
     let body = |sql: &mut Sql<'_, '_>| {
         let mut last = String::new();
         for statement in &statements {
+            if let Some(statement) = statement.strip_prefix("rival: ") {
+                rival(statement);
+                continue;
+            }
             match sql.query(statement, &[]) {
                 Ok(rows) => {
                     last = rows.first().and_then(|row| row.try_get(0).ok()).unwrap_or_default()
@@ -88,11 +93,14 @@ fn administer(server: &Server, database: &str, statements: &[String]) {
 
 #[test]
 fn steps_do_what_each_case_says() {
-    let Some(server) = Server::start() else { return };
+    let Some(server) = Server::start().map(Arc::new) else { return };
     for (number, Case { name, call: calls }) in list().case.into_iter().enumerate() {
         let database = format!("case_{number}");
         server.sql(&format!("create database {database}"));
         administer(&server, &database, &["create table notes (text text unique)".to_owned()]);
+        let (shared, place) = (Arc::clone(&server), database.clone());
+        let rival = move |statement: &str| administer(&shared, &place, &[statement.to_owned()]);
+        let step = move |ctx: &mut Ctx, call| step(ctx, call, &rival);
         let app = App::new().function("step", halfmoon::json(step));
         let mut engine = engine(&format!("{}?dbname={database}", server.address()), &app);
 

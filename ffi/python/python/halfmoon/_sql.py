@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 from uuid import UUID
@@ -25,6 +25,7 @@ from halfmoon._codec import Unfit
 from halfmoon._effects import Effect
 from halfmoon._errors import Fail, Retry
 from halfmoon._sql_pool import AsyncSession, Connection, Pool, done
+from halfmoon._sql_rivals import Rejections
 from halfmoon._types import Postgres
 
 # The classes of SQLSTATE that are about the data. All other errors are about the server, its rights or the
@@ -50,7 +51,8 @@ PRUNE_TIME_MAX_S = 30.0
 # The setting ends with the transaction. So it tells whether the body has ended that.
 BEGIN = """
     begin isolation level {level};
-    select halfmoon.begin_step('{id}', {at_s}, {ms}), set_config('halfmoon.step', '{id}', true)
+    select halfmoon.begin_step('{id}', {at_s}, {ms}), txid_current_snapshot()::text,
+        set_config('halfmoon.step', '{id}', true)
 """
 END = """
     do $$ begin
@@ -92,23 +94,34 @@ class Job:
     body: Callable[[Any], object | Awaitable[object]]
     # The record of the body's failure, which is stored in a transaction of its own.
     _refusal: bytes | None = None
+    _rejections: Rejections = field(init=False)
+    # The snapshot of the current run, if it writes.
+    _snapshot: str | None = None
+    # Whether the error of the last run is about the data, and no rival has caused it.
+    _is_refused: bool = False
+
+    def __post_init__(self) -> None:
+        self._rejections = Rejections(self._limit_ms() / 1000)
 
     async def run(self) -> bytes:
         """Returns the record of the outcome once it is final. An exception ends the attempt."""
         deadline = time.monotonic() + self._limit_ms() / 1000
         for run in range(1, RUNS_MAX + 1):
+            self._snapshot, self._is_refused = None, False
             try:
                 async with self.pool.lease(deadline) as connection:
                     record = await self._transact(connection)
             except (Fail, psycopg.Error) as error:
                 trouble = _text(error) if isinstance(error, psycopg.Error) else str(error)
-                if _is_about_data(error) and self._refusal is None:
+                if self._is_refused and self._refusal is None:
                     # Q3. A rival may have succeeded since the rollback. Then the next run finds its outcome.
                     failure = error if isinstance(error, Fail) else Fail(trouble)
                     self._refusal = self.effect.encode_failure(failure)
                     if self.step is None:
                         return self._refusal
-                elif _is_of_class(error, (CLASS_OF_CONFLICTS, DUPLICATE_STATEMENT)):
+                elif _is_of_class(error, (CLASS_OF_CONFLICTS, DUPLICATE_STATEMENT)) or (
+                    _is_about_data(error) and not self._is_refused
+                ):
                     pause_s = random.uniform(0, 2 ** min(run, DOUBLINGS_MAX) / 1000)
                     await done((asyncio.sleep if self.pool.loop else time.sleep)(pause_s))
                 else:
@@ -137,11 +150,22 @@ class Job:
             return record
         except (Fail, psycopg.Error) as error:
             # After any other error, the server may be the wrong one by now. So the connection is closed.
-            if _is_about_data(error) or _is_of_class(error, CLASS_OF_CONFLICTS):
-                with contextlib.suppress(psycopg.Error):
-                    await _execute(connection, f"rollback; {_native.SQL_AFTER_END}")
-                    connection.is_clean = True
+            if _is_about_data(error):
+                self._is_refused = await self._is_outcome(connection, error)
+            elif _is_of_class(error, CLASS_OF_CONFLICTS):
+                await _roll_back(connection)
             raise
+
+    async def _is_outcome(self, connection: Connection, error: Exception) -> bool:
+        """Q10. Rolls back after an error about the data. Returns false if a rival may have caused it."""
+        cause = error if isinstance(error, psycopg.Error) else _failure_of(connection)
+        if cause is None or cause.sqlstate is None:
+            await _roll_back(connection)
+            return True
+
+        query = _native.SQL_RIVALS.replace("SNAPSHOT", self._snapshot) if self._snapshot else "select true"
+        may_have_rival = await _roll_back(connection, then=query) is not False
+        return self._rejections.add(cause, may_have_rival=may_have_rival)
 
     async def _begin(self, connection: Connection) -> bytes | None:
         """Returns the record that an earlier attempt has stored."""
@@ -161,7 +185,9 @@ class Job:
             is_check = cursor.description and cursor.description[0].name == "gone_back"
             if is_check and (loss := await done(cursor.fetchone())):  # Q9
                 raise psycopg.OperationalError(loss[0])
-        stored = (await done(cursor.fetchone()))[0] if self.step else None
+        if self.step is None:
+            return None
+        stored, self._snapshot, _ = await done(cursor.fetchone())
         return None if stored is None else bytes(stored)
 
     def _begin_at(self, level: str) -> str:
@@ -246,6 +272,17 @@ async def _execute(connection: Connection, statements: str) -> Any:
     # A body may have given the connection other kinds of cursors and rows.
     kind: Any = psycopg.AsyncCursor if isinstance(connection, AsyncSession) else psycopg.Cursor
     return await done(kind(connection, row_factory=tuple_row).execute(statements.encode()))
+
+
+async def _roll_back(connection: Connection, then: str = "") -> Any:
+    """Returns the value of the query `then`, or `None` if the connection has failed."""
+    with contextlib.suppress(psycopg.Error):
+        cursor = await _execute(connection, f"rollback; {_native.SQL_AFTER_END}; {then}")
+        connection.is_clean = True
+        while cursor.nextset():
+            pass
+        return (await done(cursor.fetchone()))[0]
+    return None
 
 
 async def _commit(connection: Connection, store: str) -> None:
