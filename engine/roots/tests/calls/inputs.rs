@@ -184,9 +184,11 @@ fn an_attempt_makes_no_further_call_once_another_version_is_chosen() {
 }
 
 #[test]
-fn the_same_version_is_not_compared() {
+fn the_same_version_is_compared_too() {
     let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::OnDisk, &["at noon", ""]);
-    assert_eq!(payroll.resume(Choice::Current, &["at night"]), Ok(done()));
+    let why = payroll.resume(Choice::Current, &["at night"]).unwrap_err();
+    assert!(why.contains("`at night`") && why.contains("not deterministic"), "{why}");
+    assert_eq!(payroll.resume(Choice::CurrentWithOtherInputs, &["at night"]), Ok(done()));
     assert_eq!(payroll.paid(), ["at noon"]);
 }
 
