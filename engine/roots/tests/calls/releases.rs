@@ -1,6 +1,6 @@
 //! Calls that wait through a release. The cases of `ffi/sdk/tests/releases.toml` run in Python, too.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use halfmoon::{App, Ctx, Error, Function, JsonFunction, JsonTable, Queue, Result, Table};
 use halfmoon_api::functions::DeployCheck;
@@ -125,7 +125,9 @@ fn before_wait(ctx: &mut Ctx, does: &str, is_second: bool) -> Result<()> {
         "pay by a callee" => drop(ctx.call("mark", payee)?),
         "pay in secret" => drop(ctx.side_effect(Vec::new)?),
         "pass a map" => {
-            drop(ctx.call_json::<Value>("echo", &(0..20).zip(0..).collect::<HashMap<_, _>>())?)
+            // An engine ignores the order of an object's keys, but a set is an array.
+            let sets = (0..20).map(|key| (key, HashSet::<u8>::from_iter(0..20)));
+            drop(ctx.call_json::<Value>("echo", &sets.collect::<HashMap<_, _>>())?)
         }
         _ => {}
     }
