@@ -35,7 +35,7 @@ pub struct Tally {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Time {
     seconds: u64,
-    /// The time of all programs that it has run and waited for. Stages beside it hardly change this.
+    /// The time of all programs that it has run and waited for. It rises on a busy machine.
     processor_seconds: u64,
 }
 
